@@ -26,7 +26,7 @@ services:
       - no-new-privileges
     restart: unless-stopped
     # Longer than supervisor.shutdown_seconds, so that in-flight requests can finish.
-    stop_grace_period: 40s
+    stop_grace_period: 320s
 
   ollama:
     image: ollama/ollama

@@ -13,7 +13,7 @@ x-node: &node
   security_opt:
     - no-new-privileges
   restart: unless-stopped
-  stop_grace_period: 40s
+  stop_grace_period: 320s
 
 services:
   node1:

@@ -10,8 +10,6 @@ x-replica: &replica
     # All clients arrive through the load balancer, whose address is in one of Docker's ranges.
     BIZRA_HTTP__TRUSTED_PROXIES: '["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]'
     BIZRA_HTTP__CONNECTIONS_PER_CLIENT_MAX: "512"
-    # Time for the longest answer to finish.
-    BIZRA_SUPERVISOR__SHUTDOWN_SECONDS: "300"
   depends_on:
     postgres:
       condition: service_healthy

@@ -95,9 +95,6 @@ spec:
             # A terminating pod gets new connections until every proxy has noticed.
             - name: BIZRA_HTTP__DRAIN_SECONDS
               value: "10"
-            # Time for the longest answer to finish.
-            - name: BIZRA_SUPERVISOR__SHUTDOWN_SECONDS
-              value: "300"
           ports:
             - { name: http, containerPort: 3001 }
             - { name: gossip, containerPort: 7946 }

@@ -46,6 +46,7 @@ pub mod messages {
     pub mod audit;
     pub mod backend;
     pub mod cluster;
+    pub mod config;
     pub mod consensus;
     pub mod envelope;
     pub mod event;
@@ -72,6 +73,7 @@ pub mod actors {
     pub mod audit;
     pub mod backend;
     pub mod cluster;
+    pub mod config;
     pub mod consensus;
     pub mod envelope;
     pub mod gate_chain;
@@ -110,6 +112,7 @@ pub mod http {
     mod body;
     mod bundle;
     mod chain;
+    mod config;
     mod connection_limit;
     mod constitution;
     mod conversations;
@@ -172,5 +175,6 @@ pub mod gate_runner;
 pub mod logging;
 pub mod metrics;
 pub mod node;
+pub mod reloadable;
 pub mod supervisor;
 pub mod trace;

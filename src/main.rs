@@ -8,20 +8,21 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use bizra_config::{Config, ConfigValueSources, LogFormat};
+use bizra_config::{Config, ConfigSource, ConfigValueSources, LogFormat};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::threads;
 use bizra_omega::http::question::print_reconstructed_model_inputs;
 use bizra_omega::logging;
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::node::{self, Node, StartError};
+use bizra_omega::node::{self, ConfigFile, Node, StartError};
 use bizra_os::{open_files, program};
 use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, env_vars_lossy};
 use bizra_terminal::download::ensure_startup_model;
 use bizra_terminal::{passphrase, printable};
 use clap::Parser;
 use futures_util::FutureExt;
+use futures_util::future::{Fuse, FusedFuture};
 use sd_notify::{NotifyState, watchdog_enabled};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Interval, interval};
@@ -73,11 +74,12 @@ fn run_node_from_args() -> ExitCode {
     let assumes_yes = args.assumes_yes();
     let (path, flags) = args.into_parts();
     let has_model_flag = flags.model.is_some();
-    let loaded = Config::load_with_sources(path.as_deref(), env_vars_lossy(), &flags);
-    let (mut config, sources) = match loaded {
+    let source = ConfigSource::new(path.as_deref(), env_vars_lossy(), &flags);
+    let (mut config, sources) = match source.load() {
         Ok(loaded) => loaded,
         Err(error) => return report_usage_error(&error.to_string()),
     };
+    let file = ConfigFile { source, loaded: config.clone() };
     if let Err(error) = logging::start(&config.log, &config.telemetry) {
         return report_usage_error(&format!("{}: {}", sources.source_of(error.key), error.reason));
     }
@@ -116,7 +118,7 @@ fn run_node_from_args() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error.to_string()),
     };
-    let code = runtime.block_on(run(config, passphrase, &sources));
+    let code = runtime.block_on(run(config, file, passphrase, &sources));
     // The node has stopped or is being abandoned, so do not wait for its blocking threads.
     runtime.shutdown_background();
     code
@@ -146,6 +148,7 @@ fn is_gguf(path: &Path) -> bool {
 /// Runs the node until a signal arrives or it exits by itself.
 async fn run(
     config: Config,
+    file: ConfigFile,
     passphrase: Option<Passphrase>,
     sources: &ConfigValueSources,
 ) -> ExitCode {
@@ -162,7 +165,7 @@ async fn run(
     let prints_table = std::io::stderr().is_terminal()
         && config.log.format != LogFormat::Json
         && tracing::enabled!(tracing::Level::INFO);
-    let mut start = node::start_with_passphrase(config, passphrase);
+    let mut start = node::start_with_passphrase(config, passphrase, Some(file));
     let start_result = tokio::select! {
         start_result = &mut start => start_result,
         name = wait_for_shutdown_signal(&mut interrupt, &mut terminate) => {
@@ -192,6 +195,7 @@ async fn run(
     let mut renewal = interval(CERTIFICATE_CHECK_INTERVAL);
     // Polled in the loop below, so that a slow model server does not delay signal handling.
     let mut startup_summary = pin!(report_startup_summary(&node, hints, prints_table).fuse());
+    let mut reload = pin!(Fuse::terminated());
     loop {
         tokio::select! {
             () = &mut startup_summary => {}
@@ -206,10 +210,9 @@ async fn run(
                 break;
             }
             () = next_watchdog_tick(watchdog.as_mut()) => notify_systemd(NotifyState::Watchdog),
-            _ = hangup.recv() => {
-                node.reload_tls_and_constitution().await;
-                info!(signal = "SIGHUP", "reload finished; changes to node.toml need a restart");
-            }
+            // A signal that arrives during a reload stays pending.
+            _ = hangup.recv(), if reload.is_terminated() => reload.set(node.reload().fuse()),
+            () = &mut reload => info!(signal = "SIGHUP", "reload finished"),
         }
     }
     tokio::select! {
@@ -295,11 +298,7 @@ fn report_start_error(error: &StartError, sources: &ConfigValueSources) -> ExitC
     if !error.is_usage_error() {
         return report_failure(&error.to_string());
     }
-    let reason = match error.config_key() {
-        Some(key) => format!("{}: {error}", sources.source_of(&key)),
-        None => error.to_string(),
-    };
-    error!(reason, "invalid configuration");
+    error!(reason = error.with_source(sources), "invalid configuration");
     ExitCode::from(EXIT_USAGE)
 }
 

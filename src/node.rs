@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bizra_backends::models::ModelStore;
 use bizra_cluster::ConnectionSettings;
-use bizra_config::{Config, InferenceConfig};
+use bizra_config::Config;
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::federation::ProposalRetentionLimits;
@@ -17,7 +17,6 @@ use bizra_domain::inference::Tier;
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::generate::GenerateLimits;
 use bizra_gates::constitution::Constitution;
-use bizra_gates::redaction::Redactor;
 use bizra_os::machine::available_disk_bytes;
 use bizra_os::{clock, process};
 use bizra_p2p::link::PeerRoutingEntry;
@@ -32,11 +31,13 @@ use child_specs::ChildSpecBuilder;
 use embedder::{EmbeddingModel, NodeEmbedder};
 use futures_util::future::BoxFuture;
 use listener::{BoundListener, RunningListener};
+use reload::{HttpSettings, PreparedConfig, ReloadableParts};
 pub use start_error::StartError;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::actors::backend::remote::RemoteBackend;
+pub use crate::actors::config::ConfigFile;
+use crate::actors::config::{self as config_actor, ConfigActor};
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
     agents, audit, backend, cluster, consensus, envelope, gate_chain, gossip, hunter, identity,
@@ -50,14 +51,15 @@ use crate::http::auth::TokenAuthPolicy;
 pub use crate::http::error::ApiError;
 pub use crate::http::in_process::InProcessClient;
 use crate::logging;
-use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Deadline;
 use crate::messages::event::{EventBus, Topic};
 use crate::messages::gate_chain::ConstitutionReloadError;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::{Metrics, StoreStatus};
-use crate::supervisor::{ChildSpec, RootSupervisor, RootSupervisorExit};
+use crate::reloadable::Reloadable;
+use crate::supervisor::{ChildSet, ChildSpec, RootSupervisor, RootSupervisorExit};
 
+mod accounts;
 mod child_specs;
 mod cluster_settings;
 mod embedder;
@@ -66,10 +68,14 @@ mod lan;
 mod listener;
 mod patterns;
 mod redaction;
+mod reload;
 mod start_error;
 
 /// Timeout of the actor calls made for the startup log and for reloads.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for a reload of the configuration, which waits for new model servers.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Duration after which the health check reports a store write as stuck. Restarting an actor cannot unblock such a write.
 const WRITE_STALL_THRESHOLD: Duration = Duration::from_secs(5);
@@ -117,10 +123,11 @@ impl Drop for StoreCloseGuard {
 /// # Errors
 /// See [`StartError`]; nothing is left running.
 pub async fn start(config: Config) -> Result<Node, StartError> {
-    start_with_passphrase(config, None).await
+    start_with_passphrase(config, None, None).await
 }
 
-/// Starts a node like [`start`], with a keystore passphrase that the user entered.
+/// Starts a node like [`start`], with a keystore passphrase that the user entered. With `file`, the configuration can
+/// be reloaded.
 ///
 /// # Errors
 /// As [`start`].
@@ -129,6 +136,7 @@ pub async fn start(config: Config) -> Result<Node, StartError> {
 pub fn start_with_passphrase(
     config: Config,
     passphrase: Option<Passphrase>,
+    file: Option<ConfigFile>,
 ) -> BoxFuture<'static, Result<Node, StartError>> {
     Box::pin(async move {
         let started_at = Instant::now();
@@ -137,14 +145,16 @@ pub fn start_with_passphrase(
         let resources = NodeStartupResources::acquire(&config, passphrase).await?;
         let bound_listener = BoundListener::bind(&config, tls).await?;
         let auth = Some(bound_listener.auth.clone());
+        let http = bound_listener.settings.clone();
         let build_http_actor =
-            |specs: &ChildSpecBuilder<'_>, handles: &ActorHandles, metrics: &Metrics, embedder| {
+            |specs: &ChildSpecBuilder, handles: &ActorHandles, metrics: &Metrics, embedder| {
                 let (child, running_listener) = bound_listener
                     .into_child_spec(specs, &config, handles, metrics, started_at, embedder);
                 (Some(child), running_listener)
             };
         let (embedded, http_listener) =
-            start_actors(&config, resources, drain_period, auth, build_http_actor).await?;
+            start_actors(&config, file, resources, drain_period, auth, http, build_http_actor)
+                .await?;
         http_listener.write_address_file();
         http_listener.log_start(&config, &embedded.node_id().await);
         Ok(Node { http_listener, embedded, drain_period })
@@ -159,8 +169,16 @@ pub fn start_with_passphrase(
 pub fn start_in_process(config: Config) -> BoxFuture<'static, Result<InProcessNode, StartError>> {
     Box::pin(async move {
         let resources = NodeStartupResources::acquire(&config, None).await?;
-        let (embedded, ()) =
-            start_actors(&config, resources, Duration::ZERO, None, |_, _, _, _| (None, ())).await?;
+        let (embedded, ()) = start_actors(
+            &config,
+            None,
+            resources,
+            Duration::ZERO,
+            None,
+            HttpSettings::default(),
+            |_, _, _, _| (None, ()),
+        )
+        .await?;
         let (node, data_dir) = (embedded.node_id().await, config.node.data_dir.display());
         info!(node, %data_dir, "the embedded node is up");
         Ok(embedded)
@@ -174,24 +192,22 @@ struct NodeStartupResources {
     store: Arc<Store>,
     keystore: Arc<Keystore>,
     constitution: Constitution,
-    remote_backends: Vec<RemoteBackend>,
-    redactor: Redactor,
+    prepared: PreparedConfig,
     embedder: Option<EmbeddingModel>,
     cluster_database: Option<ConnectionSettings>,
 }
 
 impl NodeStartupResources {
     async fn acquire(config: &Config, passphrase: Option<Passphrase>) -> Result<Self, StartError> {
-        let remote_backends =
-            RemoteBackend::all_from_config(&inference_config_without_self_urls(config))?;
-        let known = child_specs::actor_names(&remote_backends);
-        if let Some(name) = config.supervisor.find_unknown_actor(&known) {
-            return Err(StartError::UnknownActor { name: name.to_owned(), known });
-        }
         let cluster_database = cluster_settings::load(&config.cluster)?;
         let data_dir = &config.node.data_dir;
         let lock = DirLock::acquire(data_dir)?;
         address_file::remove(data_dir);
+        let prepared = PreparedConfig::new(config).await?;
+        let known = child_specs::actor_names(prepared.server_names());
+        if let Some(name) = config.supervisor.find_unknown_actor(&known) {
+            return Err(StartError::UnknownActor { name: name.to_owned(), known });
+        }
         let store = Arc::new(Store::open(data_dir, config.store.free_bytes_min)?);
         if let Some(retention) = config.store.retention() {
             store.set_retention(retention);
@@ -203,17 +219,7 @@ impl NodeStartupResources {
         let constitution_path = config.gates.constitution.as_deref();
         let constitution = constitution_path.map_or_else(|| Ok(Constitution::default()), read)?;
         let embedder = EmbeddingModel::from_config(&config.embedding).await?;
-        let redactor = redaction::build_redactor(config).await?;
-        Ok(Self {
-            lock,
-            store,
-            keystore,
-            constitution,
-            remote_backends,
-            redactor,
-            embedder,
-            cluster_database,
-        })
+        Ok(Self { lock, store, keystore, constitution, prepared, embedder, cluster_database })
     }
 }
 
@@ -223,11 +229,13 @@ impl NodeStartupResources {
 /// this function returns together with the node. The HTTP actor starts last.
 async fn start_actors<T>(
     config: &Config,
+    file: Option<ConfigFile>,
     resources: NodeStartupResources,
     drain_timeout: Duration,
     auth: Option<TokenAuthPolicy>,
+    http: HttpSettings,
     build_http_actor: impl FnOnce(
-        &ChildSpecBuilder<'_>,
+        &ChildSpecBuilder,
         &ActorHandles,
         &Metrics,
         EmbedderId,
@@ -238,8 +246,7 @@ async fn start_actors<T>(
         store,
         keystore,
         constitution,
-        remote_backends,
-        redactor,
+        prepared,
         embedder,
         cluster_database,
     } = resources;
@@ -293,9 +300,9 @@ async fn start_actors<T>(
             meter: envelope_meter.clone(),
         });
 
-    let (membership, weak_store) = (MembershipWatchSender::default(), Arc::downgrade(&store));
-    let write_ledger_entry =
-        move |debit| drop(weak_store.upgrade().map(|store| store.record_usage(debit)));
+    let membership = MembershipWatchSender::default();
+    let webhook = config.hunter.webhook_file.as_deref().map(Webhook::from_file).transpose();
+    let webhook = webhook.map_err(StartError::Webhook)?;
     let (replica, leases) = match cluster_database {
         Some(_) => Some(store.init_cluster_replica().await?).unzip(),
         None if store.cluster_membership()?.is_some() && !config.cluster.may_leave => {
@@ -309,8 +316,7 @@ async fn start_actors<T>(
     if let Some(leases) = leases {
         key_registry = key_registry.with_leases(leases);
     }
-    let accounts =
-        ClientAccounts::new(key_registry, metrics.usage_ledger_meter(), write_ledger_entry);
+    let accounts = accounts::build(key_registry, &store, &metrics, &events, webhook.clone());
     if store.data_loss_message().is_some() {
         accounts.lock_key_registry().refuse_guests();
     }
@@ -322,10 +328,9 @@ async fn start_actors<T>(
     let parallel = *edge_load.parallel.borrow();
     // Requests wait inside this actor, for generation and for encoders.
     let in_flight_max = parallel + 2 * config.inference.queue.waiting_max;
+    let edge_actor = edge_backend.clone();
     let (edge_child, edge) =
-        specs.concurrent_actor_spec(backend::edge::NAME, in_flight_max, move || {
-            edge_backend.clone()
-        });
+        specs.concurrent_actor_spec(backend::edge::NAME, in_flight_max, move || edge_actor.clone());
 
     let embedder: Arc<dyn Embed> = Arc::new(NodeEmbedder {
         model: embedder,
@@ -337,18 +342,6 @@ async fn start_actors<T>(
 
     let (kind, addr) = (backend::edge::NAME, edge.clone().into());
     let mut backends = vec![Backend { kind, tier: Tier::Edge, parallel, is_shared: true, addr }];
-    let mut inference_children = vec![edge_child];
-    for server in remote_backends {
-        let server = server.with_store(&store);
-        let is_shared = server.is_shared_with_peers();
-        let (kind, tier, parallel) =
-            (server.server_kind(), server.tier(), server.concurrency_max());
-        let name = server.name().to_owned();
-        let (child, addr) = specs.concurrent_actor_spec(&name, parallel, move || server.clone());
-        backends.push(Backend { kind, tier, parallel, is_shared, addr: addr.into() });
-        inference_children.push(child);
-    }
-
     let peer_slots = PeerRoutingEntry::empty_routing_table();
     for slot in peer_slots.clone() {
         let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(slot));
@@ -361,22 +354,40 @@ async fn start_actors<T>(
         });
     }
 
-    let rules = inference_router::RoutingRules::from_config(&config.inference);
+    let routing = Reloadable::default();
     let router_actor = InferenceRouterActor::new(
         gate_chain.clone(),
         envelope.clone(),
-        backends,
-        rules,
+        routing.clone(),
         &metrics,
         Some(events.clone()),
     )
     .with_first_backend_queue(edge_load)
-    .with_redactor(redactor)
     .with_store_and_accounts(&store, &accounts);
     let (router_child, inference) =
         specs.actor_spec(inference_router::NAME, move || router_actor.clone());
-    inference_children.push(router_child);
-    let inference_child = specs.supervisor_spec(child_specs::INFERENCE, inference_children);
+    let mut parts = ReloadableParts {
+        specs: specs.clone(),
+        children: ChildSet::from(vec![edge_child]),
+        store: Arc::clone(&store),
+        accounts: accounts.clone(),
+        edge: edge_backend,
+        permanent_backends: backends,
+        servers: Vec::new(),
+        routing,
+        router: inference.clone(),
+        http: http.clone(),
+    };
+    parts.start(config, prepared);
+    parts.children.push(router_child);
+    let inference_child = specs.supervisor_spec(child_specs::INFERENCE, parts.children.clone());
+    let reloader = ConfigActor {
+        file: file.map(Arc::new),
+        running: config.clone().into(),
+        node: Arc::new(tokio::sync::Mutex::new(parts)),
+    };
+    let (config_child, config_addr) =
+        specs.actor_spec(config_actor::NAME, move || reloader.clone());
 
     let gossip_actor = gossip::GossipActor {
         models: ModelStore::from_config(config),
@@ -471,7 +482,6 @@ async fn start_actors<T>(
     let (preferences_child, preferences) =
         specs.actor_spec(preferences::NAME, move || preferences_actor.clone());
 
-    let webhook = config.hunter.webhook_file.as_deref().map(Webhook::from_file).transpose();
     let hunter_actor = hunter::HunterActor {
         sources: hunter::AnomalyDataSources {
             metrics: metrics.clone(),
@@ -483,7 +493,7 @@ async fn start_actors<T>(
         },
         interval_ms: config.hunter.interval_ms,
         store: Arc::clone(&store),
-        webhook: webhook.map_err(StartError::Webhook)?,
+        webhook,
     };
     let (hunter_child, hunter) = specs.actor_spec(hunter::NAME, move || hunter_actor.clone());
 
@@ -515,6 +525,7 @@ async fn start_actors<T>(
         gate_chain,
         envelope,
         audit,
+        config: config_addr,
         hunter,
         ledger,
         cluster,
@@ -543,13 +554,19 @@ async fn start_actors<T>(
         preferences_child,
         hunter_child,
         agents_child,
+        config_child,
         audit_child,
     ]);
     let (http_child, http_output) =
         build_http_actor(&specs, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
-    let app =
-        InProcessClient::build_app_state(config, handles, metrics.clone(), embedder.id().clone());
+    let app = InProcessClient::build_app_state(
+        config,
+        http.in_process_limits,
+        handles,
+        metrics.clone(),
+        embedder.id().clone(),
+    );
     let settings = specs.supervisor_settings();
     let root =
         RootSupervisor::start(supervisor, settings, children).await.map_err(StartError::Actors)?;
@@ -615,10 +632,14 @@ impl Node {
         self.embedded.shutdown().await
     }
 
-    /// Reloads the TLS certificate and key, for new connections, and the constitution, if they come from files. On
-    /// failure, logs the error and keeps the previous version.
-    pub async fn reload_tls_and_constitution(&self) {
+    /// Reloads the configuration, the TLS certificate and key, for new connections, and the constitution, if they come
+    /// from files. On failure, logs the error and keeps the previous version.
+    pub async fn reload(&self) {
         self.http_listener.reload_tls();
+        // The actor logs the outcome.
+        if let Err(error) = self.handles().config.reload(Deadline::after(RELOAD_TIMEOUT)).await {
+            warn!(%error, "failed to reload the configuration");
+        }
         let deadline = Deadline::after(CALL_TIMEOUT);
         match self.handles().gate_chain.reload(deadline).await {
             Ok(Ok(_) | Err(ConstitutionReloadError::BuiltIn)) => {}
@@ -663,31 +684,6 @@ impl InProcessNode {
         let active = self.handles().identity.active(deadline).await;
         active.map(|identity| identity.node_id.to_string()).unwrap_or_default()
     }
-}
-
-/// Returns the inference configuration without Ollama URLs that point at this node. Users may set `OLLAMA_HOST` to
-/// direct clients to the node, which would then call itself.
-fn inference_config_without_self_urls(config: &Config) -> InferenceConfig {
-    let mut inference = config.inference.clone();
-    let local_hosts = ["localhost", "127.0.0.1", "0.0.0.0", "[::1]"];
-    let points_to_self = |url: &str, port: u16| {
-        let url = url.trim_end_matches('/');
-        local_hosts.iter().any(|host| url.ends_with(&format!("{host}:{port}")))
-    };
-    if points_to_self(&inference.ollama.url, config.http.port) {
-        let default = InferenceConfig::default().ollama.url;
-        let url = &inference.ollama.url;
-        warn!(
-            url,
-            "inference.ollama.url (OLLAMA_HOST) points to this node; using {default} for Ollama"
-        );
-        inference.ollama.url = default;
-    }
-    if points_to_self(&inference.ollama.url, config.http.ollama_port) {
-        // The node itself listens on Ollama's port.
-        inference.ollama.url.clear();
-    }
-    inference
 }
 
 /// Creates the metrics and registers the sources that are read at each scrape.

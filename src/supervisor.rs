@@ -14,6 +14,7 @@ use bizra_os::clock;
 pub use child::ChildSpec;
 use child::{ChildCommand, ChildHandle};
 use child_cells::ChildCellRegistry;
+pub use child_set::{ChildGuard, ChildSet};
 use futures_util::FutureExt;
 use internal_events::{SupervisorInternalEvent, SupervisorRef, send_to_self, send_to_self_after};
 use ractor::{ActorCell, ActorProcessingErr, SupervisionEvent};
@@ -32,6 +33,7 @@ use crate::metrics::Metrics;
 
 mod child;
 mod child_cells;
+mod child_set;
 mod internal_events;
 mod requests;
 mod root;
@@ -80,7 +82,7 @@ pub struct SupervisorSettings {
 struct Supervisor {
     name: String,
     settings: SupervisorSettings,
-    children: Arc<[ChildSpec]>,
+    children: ChildSet,
     liveness: Arc<ActorLiveness>,
     child_cells: ChildCellRegistry,
     /// Signalled when all children have started.
@@ -147,7 +149,10 @@ impl Drop for RunningChild {
 struct SupervisorState {
     clock: PeriodicTickCounter,
     _clock_task: AbortOnDropHandle<()>,
+    _child_set_task: AbortOnDropHandle<()>,
     group: RestartStateMachine,
+    /// The children by their index in `group`. A removed one stays until its index is reused.
+    children: Vec<ChildSpec>,
     started_at: Instant,
     running: Vec<Option<RunningChild>>,
     /// Recent failures per child, newest first.
@@ -167,13 +172,13 @@ impl Supervisor {
         for effect in state.group.handle_event(state.started_at.elapsed(), event, jitter) {
             match effect {
                 SupervisorAction::Start { child, generation } => {
-                    self.launch_child(child, generation, myself);
+                    self.launch_child(child, generation, myself, state);
                 }
                 SupervisorAction::Stop { child, generation } => {
                     self.stop_child(child, generation, myself, state)
                 }
                 SupervisorAction::Wait { child, generation, delay } => {
-                    let name = self.children[child].name.as_str();
+                    let name = state.children[child].name.as_str();
                     let pause_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
                     warn!(
                         actor = name,
@@ -197,8 +202,14 @@ impl Supervisor {
         Ok(())
     }
 
-    fn launch_child(&self, child: usize, generation: u64, myself: &SupervisorRef) {
-        let spec = &self.children[child];
+    fn launch_child(
+        &self,
+        child: usize,
+        generation: u64,
+        myself: &SupervisorRef,
+        state: &SupervisorState,
+    ) {
+        let spec = &state.children[child];
         spec.mark_starting(generation);
         let child_cells = self.child_cells.clone();
         let register_cell: RegisterActorCellFn = Box::new({
@@ -256,7 +267,7 @@ impl Supervisor {
                     }
                 }
                 watchdog::watch_actor(
-                    &self.children[child].name,
+                    &state.children[child].name,
                     &self.settings.metrics,
                     &handle.liveness,
                     &state.clock,
@@ -271,10 +282,10 @@ impl Supervisor {
                 });
                 self.settings
                     .metrics
-                    .set_actor_start_count(self.children[child].name.as_str(), generation);
+                    .set_actor_start_count(state.children[child].name.as_str(), generation);
                 let is_first = generation == 1;
                 self.publish_actor_event(
-                    child,
+                    &state.children[child],
                     generation,
                     if is_first {
                         ActorLifecycleChange::Started
@@ -306,7 +317,7 @@ impl Supervisor {
         myself: &SupervisorRef,
         state: &SupervisorState,
     ) {
-        let spec = &self.children[child];
+        let spec = &state.children[child];
         let is_draining = match &state.running[child] {
             Some(running) => (running.handle.send_command)(ChildCommand::Drain),
             None => false,
@@ -335,7 +346,7 @@ impl Supervisor {
         if !is_current || state.group.state(child) != Some(ChildState::Stopping) {
             return Ok(());
         }
-        let name = self.children[child].name.as_str();
+        let name = state.children[child].name.as_str();
         if was_killed {
             error!(actor = name, "actor did not exit after a kill, abandoning it");
             self.child_cells.remove_by_child_and_generation(child, generation);
@@ -371,7 +382,7 @@ impl Supervisor {
         if state.group.generation(child) != generation {
             return Ok(());
         }
-        let spec = &self.children[child];
+        let spec = &state.children[child].clone();
         if matches!(exit_kind, ActorExitKind::Killed | ActorExitKind::Normal) {
             spec.launcher.mark_killed(generation);
         }
@@ -380,7 +391,7 @@ impl Supervisor {
         state.running[child] = None;
         let was_expected = state.group.state(child) == Some(ChildState::Stopping);
         if was_expected {
-            self.publish_actor_event(child, generation, ActorLifecycleChange::Stopped);
+            self.publish_actor_event(spec, generation, ActorLifecycleChange::Stopped);
         } else {
             warn!(actor = spec.name.as_str(), generation, reason = %exit_message, class = exit_kind.as_str(),
                 "actor ended");
@@ -390,7 +401,7 @@ impl Supervisor {
                 text: exit_message,
                 at_ms: clock::now_unsigned_ms(),
             };
-            self.publish_failure(child, generation, &failure);
+            self.publish_failure(spec, generation, &failure);
             state.failures[child].truncate(FAILURES_MAX - 1);
             state.failures[child].insert(0, failure);
         }
@@ -430,7 +441,7 @@ impl Supervisor {
         let reason = match outcome {
             GroupExitReason::Shutdown => "shutdown".to_owned(),
             GroupExitReason::ChildBudget { child } => {
-                let spec = &self.children[child];
+                let spec = &state.children[child];
                 let intensity = spec.restart_policy.intensity;
                 format!(
                     "{}; restart limit exceeded ({} in {} s)",
@@ -460,9 +471,47 @@ impl Supervisor {
     /// Marks all children as permanently down, so that callers fail fast. Only for the root: a nested group may be
     /// restarted by its parent.
     fn mark_children_down(&self) {
-        for spec in self.children.iter() {
+        for spec in self.children.specs() {
             spec.on_supervisor_exit(true);
         }
+    }
+
+    /// Starts the children that are new in the set, and stops those that have left it.
+    fn match_child_set(
+        &self,
+        myself: &SupervisorRef,
+        state: &mut SupervisorState,
+    ) -> Result<(), ActorProcessingErr> {
+        let wanted = self.children.specs();
+        for child in 0..state.children.len() {
+            if !state.group.is_removed(child)
+                && !wanted.iter().any(|it| it.is_same_child(&state.children[child]))
+            {
+                self.apply_child_event(
+                    restart::SupervisionGroupEvent::Remove { child },
+                    myself,
+                    state,
+                )?;
+            }
+        }
+        for spec in wanted {
+            if state.children.iter().any(|it| it.is_same_child(&spec)) {
+                continue;
+            }
+            match state.group.add_child(spec.restart_policy, spec.last_generation()) {
+                Some(child) if child < state.children.len() => {
+                    state.children[child] = spec;
+                    state.failures[child].clear();
+                }
+                Some(_) => {
+                    state.children.push(spec);
+                    state.running.push(None);
+                    state.failures.push(Vec::new());
+                }
+                None => {}
+            }
+        }
+        self.apply_child_event(restart::SupervisionGroupEvent::Begin, myself, state)
     }
 
     /// Returns the nominal tick interval of the clock that measures heartbeat timeouts.
@@ -502,12 +551,12 @@ impl Supervisor {
             }
             frozen.extend(reason.map(|text| (child, *generation, text)));
             let (mailbox_len, mailbox_capacity) =
-                self.children[child].launcher.mailbox_len_and_capacity();
-            let name = self.children[child].name.as_str();
+                state.children[child].launcher.mailbox_len_and_capacity();
+            let name = state.children[child].name.as_str();
             self.settings.metrics.set_mailbox_len(name, mailbox_len, mailbox_capacity);
         }
         for (child, generation, text) in frozen {
-            self.settings.metrics.record_missed_heartbeat(self.children[child].name.as_str());
+            self.settings.metrics.record_missed_heartbeat(state.children[child].name.as_str());
             self.child_cells
                 .remove_by_child_and_generation(child, generation)
                 .inspect(ActorCell::kill);
@@ -540,16 +589,22 @@ impl ractor::Actor for Supervisor {
         register_cell: RegisterActorCellFn,
     ) -> Result<SupervisorState, ActorProcessingErr> {
         register_cell(myself.get_cell());
-        let children =
-            self.children.iter().map(|spec| (spec.restart_policy, spec.last_generation()));
         let (clock, clock_task) = PeriodicTickCounter::start(self.tick_interval());
+        let mut changes = self.children.subscribe();
+        let child_set_task = bizra_os::task::spawn(async move {
+            while changes.changed().await.is_ok() {
+                send_to_self(&myself, SupervisorInternalEvent::ChildrenChanged);
+            }
+        });
         Ok(SupervisorState {
             clock,
             _clock_task: clock_task,
-            group: RestartStateMachine::new(self.settings.restart_policy, children),
+            _child_set_task: AbortOnDropHandle::new(child_set_task),
+            group: RestartStateMachine::new(self.settings.restart_policy, []),
+            children: Vec::new(),
             started_at: Instant::now(),
-            running: self.children.iter().map(|_| None).collect(),
-            failures: vec![Vec::new(); self.children.len()],
+            running: Vec::new(),
+            failures: Vec::new(),
             last_reason: String::new(),
         })
     }
@@ -562,7 +617,7 @@ impl ractor::Actor for Supervisor {
         myself.send_interval(self.settings.liveness.heartbeat_interval, || {
             MailboxItem::Internal(Box::new(SupervisorInternalEvent::Heartbeat))
         });
-        self.apply_child_event(restart::SupervisionGroupEvent::Begin, &myself, state)
+        self.match_child_set(&myself, state)
     }
 
     async fn handle(
@@ -595,7 +650,12 @@ impl ractor::Actor for Supervisor {
             SupervisorInternalEvent::StopTimeout { child, generation, was_killed } => {
                 self.on_stop_timeout(child, generation, was_killed, &myself, state)
             }
-            SupervisorInternalEvent::Heartbeat => self.check_child_liveness(&myself, state),
+            SupervisorInternalEvent::Heartbeat => {
+                self.check_child_liveness(&myself, state)?;
+                // A child that was starting could not be removed.
+                self.match_child_set(&myself, state)
+            }
+            SupervisorInternalEvent::ChildrenChanged => self.match_child_set(&myself, state),
             SupervisorInternalEvent::Shutdown => {
                 self.apply_child_event(restart::SupervisionGroupEvent::Shutdown, &myself, state)
             }

@@ -13,6 +13,7 @@ import { Memory } from "./memory.js";
 import { Models } from "./models.js";
 import { OwnAccount } from "./own-account.js";
 import { ProofDialog } from "./proof.js";
+import { Providers } from "./providers.js";
 import { Chat } from "./talk.js";
 import { Usage } from "./usage.js";
 import { StatusDot } from "./words.js";
@@ -22,6 +23,7 @@ const VIEWS = {
   talk: { title: "Chat", component: Chat, roles: ["owner", "account", "guest"] },
   memory: { title: "Memory", component: Memory, roles: ["owner", "account"] },
   models: { title: "Models", component: Models, roles: ["owner"] },
+  providers: { title: "Providers", component: Providers, roles: ["owner"] },
   keys: { title: "API keys", component: Keys, roles: ["owner"] },
   usage: { title: "Usage", component: Usage, roles: ["owner", "account"] },
   envelopes: { title: "Envelopes", component: Envelopes, roles: ["owner", "account"] },

@@ -94,7 +94,7 @@ export function Composer({ chat, models, payload }) {
           onClick=${() => changeSettings(chat, { usesMemory: !usesMemory(settings) })}><${Icon} name="memory" />Memory</button>`}
         <select aria-label="Model" value=${settings.model} onChange=${(event) => changeSettings(chat, { model: event.target.value })}>
           <option value="auto">Any model</option>
-          ${names.map((name) => html`<option value=${name}>${name}</option>`)}
+          ${names.map((name) => html`<option value=${name}>${name}${models.find((it) => it.name === name).external && " (cloud)"}</option>`)}
           ${settings.model !== "auto" && !names.includes(settings.model) && html`<option value=${settings.model}>${settings.model}${names.length > 0 && " (not available)"}</option>`}
         </select>
         ${running

@@ -75,6 +75,11 @@ export const Field = ({ label, hint, children }) => html`<label class="field">
   <span>${label}</span>${children}${hint && html`<small>${hint}</small>`}
 </label>`;
 
+/** Fields for the budgets in money of `limits`. */
+export const UsdFields = ({ limits, placeholder }) => ["day", "month"].map((period) => html`<${Field} label="Dollars per ${period}" hint="At cloud providers (UTC)">
+  <input name="usd_per_${period}" type="number" min="0" max="1000000" step="any" placeholder=${placeholder} defaultValue=${limits[`usd_per_${period}`] ?? ""} />
+<//>`);
+
 /** Labelled checkbox. */
 export const Checkbox = ({ children, ...input }) => html`<label class="check"><input type="checkbox" ...${input} /><span>${children}</span></label>`;
 

@@ -1,6 +1,6 @@
 // Dialogs and rows that manage API keys, for the owner and for key holders. `alice` names an account, `alice:phone` a key.
 import { html, useState } from "./preact.js";
-import { ActionButton, Checkbox, ConfirmButton, Copyable, Field, FormDialog, Modal } from "./controls.js";
+import { ActionButton, Checkbox, ConfirmButton, Copyable, Field, FormDialog, Modal, UsdFields } from "./controls.js";
 import { account, refetch, rotateCredential, sendInteractive, signOut, usePolling } from "./node.js";
 import { describeLimits } from "./usage.js";
 import { StatusDot, download } from "./words.js";
@@ -9,6 +9,8 @@ import { StatusDot, download } from "./words.js";
 const NO_LIMITS = {
   models: [],
   tokens_per_day: null,
+  usd_per_day: null,
+  usd_per_month: null,
   requests_per_minute: null,
   expires: null,
   fallback_model: null,
@@ -89,6 +91,8 @@ export function KeyForm({ existing, parent, taken, show }) {
     const next = {
       models,
       tokens_per_day: number("tokens_per_day"),
+      usd_per_day: number("usd_per_day"),
+      usd_per_month: number("usd_per_month"),
       requests_per_minute: number("requests_per_minute"),
       allowed_members: members,
       never_external: form.has("never_external"),
@@ -110,6 +114,7 @@ export function KeyForm({ existing, parent, taken, show }) {
       <${Field} label="Budget" hint="Tokens per day (UTC)">
         <input name="tokens_per_day" type="number" min="0" max="1000000000000" placeholder=${unset} defaultValue=${limits.tokens_per_day ?? ""} />
       <//>
+      <${UsdFields} limits=${limits} placeholder=${unset} />
       <${Field} label="Rate limit" hint="Requests per minute">
         <input name="requests_per_minute" type="number" min="1" max="1000000" placeholder=${unset} defaultValue=${limits.requests_per_minute ?? ""} />
       <//>

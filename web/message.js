@@ -6,7 +6,7 @@ import { generateAnswer, sendMessage, promptOf } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Markdown } from "./markdown.js";
 import { verifyEnvelope, downloadBundle, showProof } from "./proof.js";
-import { StatusDot, DefinitionList, ErrorMessage, copyText, formatDuration } from "./words.js";
+import { StatusDot, DefinitionList, ErrorMessage, copyText, formatDuration, formatUsd } from "./words.js";
 
 const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
@@ -86,6 +86,8 @@ function Proof({ chat, at, message }) {
       <${ErrorMessage} error=${error ?? (report?.error && { message: report.error })} />
       <${DefinitionList} of=${[
         ["Served as", payload.served_model],
+        ["Passed over", payload.fallbacks?.map((it) => `${it.model} (${it.reason.replace("_", " ")})`).join(", ")],
+        ["Cost", payload.cost && formatUsd(payload.cost.nanousd / 1e9)],
         ["Engine", payload.engine ?? payload.attempts?.at(-1)?.backend],
         ["Sent to", [...new Set(payload.egress?.map((it) => it.destination))].join(", ")],
         ["Redacted", redacted.map(([kind, count]) => `${count} ${kind}`).join(", ")],

@@ -19,6 +19,9 @@ export function formatDuration(seconds) {
 /** Formats a parameter count: `135 M`. */
 export const formatParameterCount = (count) => (count >= 1e9 ? `${(count / 1e9).toFixed(1)} B` : `${Math.round(count / 1e6)} M`);
 
+/** Formats US dollars with cents, and below ten cents with two significant digits. */
+export const formatUsd = (usd) => usd.toLocaleString(undefined, { style: "currency", currency: "USD", ...usd > 0 && usd < 0.1 && { maximumSignificantDigits: 2 } });
+
 /** Formats the local time of day, from Unix milliseconds or a timestamp such as `2026-01-31T12:00:00Z`. */
 export const formatTime = (timestamp) => new Date(timestamp).toLocaleTimeString();
 

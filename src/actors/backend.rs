@@ -164,6 +164,7 @@ impl BackendAnswer {
             prompt_tokens,
             cached_tokens,
             completion_tokens,
+            usage_details,
             finish_reason,
             mut tool_calls,
             mut logprobs,
@@ -188,6 +189,8 @@ impl BackendAnswer {
             cached_tokens,
             completion_tokens: completion_tokens
                 .unwrap_or(self.estimated_tokens.min(request.max_tokens)),
+            usage_details,
+            cost: None,
             text: self.text,
             reasoning: self.reasoning,
             forwarded,

@@ -4,22 +4,22 @@
 
 mod answer_envelope;
 mod attempt;
+mod billing;
 mod egress;
 mod events;
+mod fallback;
 mod model_lists;
 mod moderation;
 mod output;
 mod peer;
 mod plan;
 mod pool;
+mod setup;
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bizra_backends::model_server::configured::ConfiguredServer;
-use bizra_config::RedactionConfig;
 use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::inference::affinity::ConversationPrefixHash;
 use bizra_domain::inference::analysis::TextAnalysisCache;
@@ -28,7 +28,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::is_cloud_model;
 use bizra_domain::inference::{
     AUTO_MODEL_NAME, AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest,
-    ModelInfo, Tier, UNTRANSLATABLE_FIELD, breaker, estimate, retry, route,
+    ModelInfo, Tier, estimate, route,
 };
 use bizra_domain::ledger::{
     LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters, member_account_name,
@@ -36,13 +36,11 @@ use bizra_domain::ledger::{
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
-use bizra_gates::redaction::Redactor;
 use bizra_p2p::link::PeerRoutingEntry;
 
 use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, SealError};
 use bizra_proof::question::Salt;
 use bizra_proof::reject::RejectCode;
-use bizra_protocol::Api;
 use bizra_store::{Store, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use tracing::warn;
@@ -51,13 +49,14 @@ use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::actors::inference_router::answer_envelope::{
     AnswerEnvelopeInputs, AnswerRoute, random_bytes,
 };
-use crate::actors::inference_router::attempt::{BackendAttemptHistory, FailoverRunner};
+use crate::actors::inference_router::attempt::BackendAttemptHistory;
 use crate::actors::inference_router::events::GenerationEndEventGuard;
+use crate::actors::inference_router::fallback::{ConversationModels, RequestRoute};
 use crate::actors::inference_router::model_lists::BackendModelListCache;
 use crate::actors::inference_router::output::AnswerForOutputGates;
 use crate::actors::inference_router::peer::PeerInferenceTimeouts;
-use crate::actors::inference_router::plan::RoutePlan;
 use crate::actors::inference_router::pool::BackendPool;
+pub use crate::actors::inference_router::setup::{RoutingRules, RoutingSetup, ServerRules};
 use crate::messages::accounts::{ClientAccounts, PendingUsageCharge, TokenBudgetHold};
 use crate::messages::addr::{Addr, CallError, Deadline, run_unless_cancelled};
 use crate::messages::backend::{BackendMsg, QueueLoad, QueueStatus};
@@ -68,6 +67,7 @@ use crate::messages::inference_router::{
     AdmittedChoice, GenerationProgress, InferenceMsg, SignedAnswer, TierRecommendation,
 };
 use crate::metrics::{GateMeter, InferenceMeter, Metrics};
+use crate::reloadable::Reloadable;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "inference-router";
@@ -221,94 +221,12 @@ fn is_node_id(name: &str) -> bool {
     (8..=32).contains(&name.len()) && name.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
-/// Routing, retry, circuit breaker and redaction settings of the router.
-#[derive(Clone, Debug, PartialEq)]
-pub struct RoutingRules {
-    /// Whether requests may overflow to other federation members (the pool tier) even if the client did not ask for
-    /// that tier.
-    pub overflow: bool,
-    /// Peer ids or node ids of the members that may serve requests; `*` means all.
-    pub members: Vec<String>,
-    /// Timeout for a member that makes no progress.
-    pub member_timeout: Duration,
-    /// Maximum number of queued requests per backend.
-    pub queued_max: usize,
-    /// Circuit breaker thresholds.
-    pub breaker: breaker::CircuitBreakerPolicy,
-    /// Retry limits and backoff.
-    pub retry: retry::RetryPolicy,
-    /// Retry budget, as a percentage of requests.
-    pub retry_percent: u32,
-    /// Number of retries that the budget can save up for bursts.
-    pub retry_reserve: u32,
-    /// Time that an interrupted stream waits for a backend to continue it. Zero disables continuation.
-    pub continue_timeout: Duration,
-    /// Model aliases, mapped to the model that each refers to.
-    pub aliases: BTreeMap<String, String>,
-    /// Host of each external model server, by backend name.
-    pub external_servers: BTreeMap<String, String>,
-    /// The APIs in which each model server gets requests as the client sent them, by backend name.
-    pub forwarded_apis: BTreeMap<String, &'static [Api]>,
-    /// Peer ids or node ids of the members that count as external, so that secrets are redacted from their requests;
-    /// `*` means all.
-    pub external_members: Vec<String>,
-    /// Redaction of secrets in requests to external backends.
-    pub redaction: RedactionConfig,
-}
-
-impl Default for RoutingRules {
-    fn default() -> Self {
-        Self::from_config(&bizra_config::InferenceConfig::default())
-    }
-}
-
-impl RoutingRules {
-    /// Builds the rules from the `inference` configuration section.
-    pub fn from_config(config: &bizra_config::InferenceConfig) -> Self {
-        let (breaker, retry) = (&config.breaker, &config.retry);
-        Self {
-            overflow: config.pool.overflow,
-            members: config.pool.members.clone(),
-            member_timeout: Duration::from_millis(config.pool.first_token_ms),
-            queued_max: config.queue.waiting_max,
-            breaker: breaker::CircuitBreakerPolicy {
-                failure_rate_percent: breaker.failed_percent,
-                calls_min: breaker.calls_min,
-                window: Duration::from_secs(breaker.window_seconds),
-                consecutive_failures: breaker.consecutive_failures,
-                open_duration: Duration::from_secs(breaker.open_seconds),
-                open_duration_max: Duration::from_secs(breaker.open_seconds_max),
-            },
-            retry: retry::RetryPolicy {
-                retries_max: retry.retries_max,
-                backoff_base: Duration::from_millis(retry.backoff_base_ms),
-                backoff_max: Duration::from_millis(retry.backoff_max_ms),
-            },
-            retry_percent: retry.budget_percent,
-            retry_reserve: retry.budget_reserve,
-            continue_timeout: Duration::from_secs(retry.continue_seconds),
-            aliases: config.aliases.clone(),
-            external_servers: ConfiguredServer::all_from_config(config)
-                .iter()
-                .filter_map(|it| Some((it.name.clone(), it.external_host()?)))
-                .collect(),
-            forwarded_apis: ConfiguredServer::all_from_config(config)
-                .iter()
-                .map(|it| (it.name.clone(), it.forwarded_apis()))
-                .collect(),
-            external_members: config.pool.external.clone(),
-            redaction: config.redaction.clone(),
-        }
-    }
-}
-
 /// Actor that routes inference requests to backends, and has their answers signed and stored.
 #[derive(Clone, Debug)]
 pub struct InferenceRouterActor {
     gates: Addr<GateChainMsg>,
     envelope: Addr<EnvelopeMsg>,
-    backends: Arc<[Backend]>,
-    rules: RoutingRules,
+    setup: Reloadable<RoutingSetup>,
     metrics: Metrics,
     events: Option<EventBus>,
     /// Database that holds the envelope log. Inference requests are refused while it is not writable.
@@ -316,11 +234,10 @@ pub struct InferenceRouterActor {
     accounts: ClientAccounts,
     /// Load of the first backend, if that queues requests itself.
     first_backend_load: Option<QueueLoad>,
-    /// Redacts secrets. Without it, requests that need redaction are not sent to external backends.
-    redactor: Option<Arc<Redactor>>,
+    conversation_models: Arc<ConversationModels>,
 }
 
-/// State of the router actor, shared by its requests and rebuilt on restart.
+/// State of the router actor, shared by its requests and rebuilt on a restart or a reload.
 #[derive(Debug)]
 pub struct RouterService {
     gates: Addr<GateChainMsg>,
@@ -331,7 +248,7 @@ pub struct RouterService {
     analysis_cache: Arc<TextAnalysisCache>,
     meter: InferenceMeter,
     gate_meter: GateMeter,
-    redactor: Option<Arc<Redactor>>,
+    conversation_models: Arc<ConversationModels>,
     store: Option<Arc<Store>>,
     accounts: ClientAccounts,
 }
@@ -340,6 +257,8 @@ pub struct RouterService {
 /// already finished.
 #[derive(Debug)]
 struct GenerationJob {
+    /// The router that runs the job. After a reload, only the earlier one has the backends of its plan.
+    router: Arc<RouterService>,
     request_id: String,
     client: ClientIdentity,
     request: Box<InferenceRequest>,
@@ -360,7 +279,7 @@ struct PlannedRequest {
     timeout: Duration,
     input_receipts: Vec<(&'static str, GateCheckReceipt)>,
     conversation: ConversationPrefixHash,
-    plan: RoutePlan,
+    route: RequestRoute,
     /// Deadline for generation. It is earlier than the caller's, to leave time for checking and signing the answer.
     generation_deadline: Deadline,
 }
@@ -374,34 +293,26 @@ struct GateApprovedAnswer {
 }
 
 impl InferenceRouterActor {
-    /// Creates a router over `backends`, lowest tier first. `gates` checks prompts and answers, `envelope` seals
+    /// Creates a router that follows `setup`. `gates` checks prompts and answers, `envelope` seals
     /// answers, and `events` receives inference events.
     pub fn new(
         gates: Addr<GateChainMsg>,
         envelope: Addr<EnvelopeMsg>,
-        backends: impl IntoIterator<Item = Backend>,
-        rules: RoutingRules,
+        setup: Reloadable<RoutingSetup>,
         metrics: &Metrics,
         events: Option<EventBus>,
     ) -> Self {
         Self {
             gates,
             envelope,
-            backends: backends.into_iter().collect(),
-            rules,
+            setup,
             metrics: metrics.clone(),
             events,
             store: None,
             accounts: ClientAccounts::default(),
             first_backend_load: None,
-            redactor: None,
+            conversation_models: Arc::default(),
         }
-    }
-
-    /// Sets the redactor for requests to external backends.
-    #[must_use]
-    pub fn with_redactor(self, redactor: Redactor) -> Self {
-        Self { redactor: Some(Arc::new(redactor)), ..self }
     }
 
     /// Leaves the queueing for the first backend to that backend, which publishes its `load`.
@@ -426,18 +337,16 @@ impl Actor for InferenceRouterActor {
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<Arc<RouterService>, ActorError> {
-        let Self { gates, envelope, backends, rules, metrics, events, store, accounts, .. } =
-            self.clone();
-        let pool =
-            BackendPool::new(backends, self.first_backend_load.clone(), rules, &metrics, events);
+        let Self { gates, envelope, setup, metrics, events, store, accounts, .. } = self.clone();
+        let pool = BackendPool::new(setup.get(), self.first_backend_load.clone(), &metrics, events);
         Ok(Arc::new(RouterService {
             gates,
             envelope,
-            model_lists: BackendModelListCache::new(pool.clone(), pool.rules().aliases.clone()),
+            model_lists: BackendModelListCache::new(pool.clone()),
             pool,
             moderation_cache: Default::default(),
             analysis_cache: Arc::default(),
-            redactor: self.redactor.clone(),
+            conversation_models: Arc::clone(&self.conversation_models),
             meter: metrics.inference_meter(),
             gate_meter: metrics.gate_meter(&Gate::ALL.map(Gate::as_str)),
             store,
@@ -451,6 +360,9 @@ impl Actor for InferenceRouterActor {
         context: ActorMessageContext,
         router: &mut Arc<RouterService>,
     ) -> Result<(), ActorError> {
+        if !Arc::ptr_eq(router.pool.setup(), &self.setup.get()) {
+            *router = self.start().await?;
+        }
         let router = Arc::clone(router);
         let hold = match &message {
             InferenceMsg::GenerateChoice { choice, .. } => Some(Arc::clone(&choice.hold)),
@@ -482,6 +394,7 @@ impl Actor for InferenceRouterActor {
                         tokio::time::sleep(REQUEUE_DELAY).await;
                     }
                     let job = job_slot.get_or_insert_with(|| GenerationJob {
+                        router: Arc::clone(&router),
                         events: GenerationEndEventGuard::publish_start(
                             events,
                             Some(router.meter.clone()),
@@ -498,6 +411,10 @@ impl Actor for InferenceRouterActor {
                         charge: None,
                         approved: None,
                     });
+                    if Arc::ptr_eq(job.router.pool.setup(), router.pool.setup()) {
+                        job.router = router;
+                    }
+                    let router = Arc::clone(&job.router);
                     let work = Box::pin(router.generate(job, progress, deadline));
                     let work = router.accounts.run_until_revoked(client, work);
                     let work = tokio::time::timeout_at(deadline.instant(), work);
@@ -552,9 +469,10 @@ impl Actor for InferenceRouterActor {
                 let deadline = context.deadline();
                 context.spawn(async move {
                     let models = router.model_lists.refresh(deadline).await;
-                    reply.send(models.into_iter().flatten().collect());
+                    reply.send(router.with_fallback_chains(models.into_iter().flatten().collect()));
                 });
             }
+            InferenceMsg::UnlistedModel { name, reply } => reply.send(router.unlisted_model(name)),
             InferenceMsg::Ready { reply } => {
                 // Use an earlier deadline, so that a backend that does not list its models is reported and not awaited.
                 let deadline = context.deadline().earlier_by(context.deadline().remaining() / 4);
@@ -687,7 +605,7 @@ impl RouterService {
 
     /// Whether `backend` gets `request` as the client sent it.
     fn forwards(&self, backend: &Backend, request: &InferenceRequest) -> bool {
-        let apis = self.pool.rules().forwarded_apis.get(backend.addr.name());
+        let apis = self.pool.server_rules(backend).map(|it| it.forwarded_apis);
         request.original.as_ref().zip(apis).is_some_and(|(it, apis)| apis.contains(&it.api()))
     }
 
@@ -717,26 +635,7 @@ impl RouterService {
             ConversationPrefixHash::from_request(request),
             deadline.capped_to_timeout(STEP_TIMEOUT),
         );
-        let mut plan = self
-            .build_route_plan(
-                request,
-                hold.client,
-                conversation,
-                self.pool.count_request_for_retry_budget(),
-                step_deadline,
-            )
-            .await?;
-        let is_forwarded = |step: &route::RouteStep| matches!(step, route::RouteStep::Try(index) if self.forwards(&self.pool.backends()[*index], request));
-        if request.original.as_ref().is_some_and(|it| !it.is_translatable) {
-            plan.steps.retain(is_forwarded);
-            if plan.steps.is_empty() {
-                let reason = "no backend for this model accepts the request as it is".to_owned();
-                return Err(InferenceError::Unsupported { field: UNTRANSLATABLE_FIELD, reason });
-            }
-        }
-        if !plan.steps.iter().any(is_forwarded) {
-            request.original = None;
-        }
+        let route = self.plan_request(request, hold.client, conversation, step_deadline).await?;
         let cache = self.analysis_cache.for_account(request.cache_salt.as_deref());
         if let Some(input) = cache.unread_texts_gate_input(request) {
             let inputs = vec![("other_input", input)];
@@ -754,7 +653,7 @@ impl RouterService {
             timeout,
             input_receipts,
             conversation,
-            plan,
+            route,
             generation_deadline,
         })
     }
@@ -787,42 +686,11 @@ impl RouterService {
         };
         let (tier, generated) = match &mut job.generated {
             Some(generated) => generated,
-            slot => slot.insert(loop {
-                let progress = progress.clone();
-                let mut runner = FailoverRunner::new(
-                    self,
-                    request,
-                    hold,
-                    history,
-                    progress,
-                    planned.generation_deadline,
-                    deadline,
-                );
-                match runner.run(&planned.plan.steps).await {
-                    Err(InferenceError::Unsupported { field, reason }) => {
-                        let omitted = if field == "images" && !history.has_streamed() {
-                            request.omit_images()
-                        } else {
-                            0
-                        };
-                        if omitted == 0 {
-                            let reason = self
-                                .append_model_suggestions(
-                                    request,
-                                    reason,
-                                    hold.client,
-                                    step_deadline(),
-                                )
-                                .await;
-                            return Err(InferenceError::Unsupported { field, reason });
-                        }
-                        history.omitted_images = omitted;
-                    }
-                    result => {
-                        break result.map_err(|error| planned.plan.add_hint_to_error(error))?;
-                    }
-                }
-            }),
+            slot => {
+                let answer =
+                    self.run_route(planned, request, hold, history, progress.clone(), deadline);
+                slot.insert(answer.await?)
+            }
         };
         let (tier, is_degraded) =
             (*tier, route::is_served_below_requested_tier(request.tier, *tier));
@@ -869,6 +737,8 @@ impl RouterService {
         if let Some(effective_sampling) = generated.sampling.take() {
             request.sampling = *effective_sampling;
         }
+        request.max_tokens =
+            request.max_tokens.min(history.affordable_tokens.unwrap_or(usize::MAX));
         generated.omit_uncarried(request);
         if generated.forwarded.is_none() {
             request.original = None;
@@ -939,6 +809,7 @@ impl RouterService {
                     tier,
                     is_degraded,
                     attempts: &history.attempts,
+                    fallbacks: planned.route.fallbacks(),
                     segments: history.transcript.segments(),
                 };
                 let draft = Box::new(inputs.answer_envelope_draft(
@@ -972,6 +843,7 @@ impl RouterService {
             tier,
             is_degraded,
             attempts: take(&mut history.attempts),
+            fallbacks: planned.route.fallbacks(),
             queue_time: history.queue_time,
             omitted_images: history.omitted_images,
             generated: job.generated.take().ok_or(InferenceError::Cancelled)?.1,

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bizra_domain::chain::Validator;
 use bizra_domain::ledger::{
     Account, ApiKeyManagementError, INVITATION_PREFIX, KEY_PREFIX, KeyChange, KeyName, LedgerEntry,
-    MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT, UsageCounters, UsageReceipt,
-    member_account_name, utc_days_since_epoch,
+    MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT, UsageCounters, UsageReceipt, format_day,
+    member_account_name, parent_account, utc_days_since_epoch,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
@@ -33,6 +33,9 @@ pub const NAME: &str = "ledger";
 
 /// Maximum attempts at a change that other replicas' changes of the same account keep overtaking.
 const CHANGE_ATTEMPTS_MAX: usize = 16;
+
+/// Entries of the usage ledger, read a part at a time.
+type LedgerBatches<'b> = &'b mut dyn Iterator<Item = Result<Vec<LedgerEntry>, StoreError>>;
 
 /// Actor that manages API keys and reads the stored token usage records.
 #[derive(Clone, Debug)]
@@ -100,11 +103,16 @@ impl Actor for LedgerActor {
             }
             LedgerMsg::AccountUsage { account, days, reply } => {
                 context.spawn_reply(reply, async move {
-                    let UsageReport { usage, daily, .. } =
-                        ledger.usage(days, Some(account), deadline).await?;
-                    Ok(KeyUsageReport { usage, daily })
+                    let UsageReport { usage, daily, mut budgets, .. } =
+                        ledger.usage(days, Some(account.clone()), deadline).await?;
+                    budgets.retain(|it| parent_account(&it.scope).unwrap_or(&it.scope) == account);
+                    Ok(KeyUsageReport { usage, daily, budgets })
                 })
             }
+            LedgerMsg::UsageCsv { days, reply } => context.spawn_reply(reply, async move {
+                let format = |_: &Self, _, batches: LedgerBatches<'_>| format_usage_csv(batches);
+                ledger.read_usage(days, None, deadline, format).await
+            }),
             LedgerMsg::Balances { reply } => context.spawn_blocking(reply, move || {
                 ledger.member_usage_balances().map_err(ledger_unavailable_error)
             }),
@@ -208,36 +216,44 @@ impl LedgerActor {
         account: Option<String>,
         deadline: Deadline,
     ) -> Result<UsageReport, UsageLedgerError> {
+        self.read_usage(days, account, deadline, Self::sum_usage).await
+    }
+
+    /// Passes today's number and the entries of the last `days` days to `summarize`.
+    async fn read_usage<T: Send + 'static>(
+        self,
+        days: u32,
+        account: Option<String>,
+        deadline: Deadline,
+        summarize: fn(&Self, u32, LedgerBatches<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, UsageLedgerError> {
         let today = utc_days_since_epoch(clock::now_ms());
         let days = today + 1 - days.min(RETENTION_DAYS).min(today)..=today;
         let report = if let Some(cluster) = &self.cluster {
             let entries =
                 cluster.usage(deadline, days, account).await.map_err(ClusterError::from)??;
-            run_blocking(move || self.sum_usage(today, [Ok(entries)])).await
+            run_blocking(move || summarize(&self, today, &mut [Ok(entries)].into_iter())).await
         } else {
             run_blocking(move || {
                 let read_day = |day| match &account {
                     Some(account) => self.store.account_usage_totals(day, account),
                     None => self.store.usage_totals(day),
                 };
-                self.sum_usage(today, days.map(read_day))
+                summarize(&self, today, &mut days.map(read_day))
             })
             .await
         };
         report.map_err(ledger_unavailable_error)
     }
 
-    fn sum_usage(
-        &self,
-        today: u32,
-        batches: impl IntoIterator<Item = Result<Vec<LedgerEntry>, StoreError>>,
-    ) -> Result<UsageReport, StoreError> {
+    fn sum_usage(&self, today: u32, batches: LedgerBatches<'_>) -> Result<UsageReport, StoreError> {
         let (mut sums, mut total) = (BTreeMap::<_, UsageCounters>::new(), UsageCounters::default());
         let mut daily = BTreeMap::<u32, UsageCounters>::new();
         for entries in batches {
             for LedgerEntry { day, account, machine, model, usage } in entries? {
                 total += usage;
-                if account != SUPPLY_ACCOUNT {
+                // A released reservation leaves an empty entry.
+                if account != SUPPLY_ACCOUNT && usage != UsageCounters::default() {
                     *sums.entry((account, machine, model)).or_default() += usage;
                     *daily.entry(today - day).or_default() += usage;
                 }
@@ -260,6 +276,7 @@ impl LedgerActor {
                 .into_iter()
                 .map(|(days_ago, usage)| DailyUsage { days_ago, usage })
                 .collect(),
+            budgets: self.accounts.lock_key_registry().budget_statuses(clock::now_ms()),
             balanced: total == UsageCounters::default(),
         })
     }
@@ -296,6 +313,41 @@ impl LedgerActor {
             .map(balance)
             .collect()
     }
+}
+
+/// Formats the debits as CSV (RFC 4180), one line for each day, account, machine and model.
+fn format_usage_csv(batches: LedgerBatches<'_>) -> Result<String, StoreError> {
+    // Members and providers choose the names of models, and a spreadsheet would run one that looks like a formula.
+    let quote = |text: &str| {
+        let guard =
+            if text.starts_with(char::is_alphanumeric) || text.is_empty() { "" } else { "'" };
+        format!("\"{guard}{}\"", text.replace('"', "\"\""))
+    };
+    let mut lines = Vec::new();
+    for entries in batches {
+        for LedgerEntry { day, account, machine, model, usage } in entries? {
+            if account == SUPPLY_ACCOUNT || usage == UsageCounters::default() {
+                continue;
+            }
+            let names = [&account, &machine, &model].map(|it| quote(it)).join(",");
+            let counts = [
+                usage.requests,
+                usage.input_tokens,
+                usage.cached_tokens,
+                usage.output_tokens,
+                usage.unpriced_requests,
+            ];
+            let counts = counts.map(|it| it.to_string()).join(",");
+            lines.push(format!(
+                "{},{names},{counts},{:.9}\r\n",
+                format_day(day),
+                usage.cost_nanousd as f64 / 1e9
+            ));
+        }
+    }
+    lines.sort();
+    let header = "date,account,machine,model,requests,input_tokens,cached_tokens,output_tokens,unpriced_requests,cost_usd";
+    Ok(format!("{header}\r\n{}", lines.concat()))
 }
 
 fn ledger_unavailable_error(error: impl ToString) -> UsageLedgerError {

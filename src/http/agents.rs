@@ -77,9 +77,9 @@ pub(super) async fn run(
     RequestDeadline(deadline): RequestDeadline,
     request: Request,
 ) -> Result<Json<AgentDetails>, ApiError> {
-    let bytes_max = app.limits.body_bytes_max.saturating_add(CODE_BYTES_MAX / 3 * 4);
+    let bytes_max = app.limits.get().body_bytes_max.saturating_add(CODE_BYTES_MAX / 3 * 4);
     let AgentRunRequest { name, code_b64, grant, tools, input } =
-        body::read_json_body_with_limit(request, bytes_max, &app.limits).await?;
+        body::read_json_body_with_limit(request, bytes_max, &app.limits.get()).await?;
     let code = STANDARD
         .decode(code_b64)
         .map_err(|error| AgentError::Invalid(format!("code_b64: {error}")))?;

@@ -232,8 +232,9 @@ pub(super) async fn count_tokens(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Json<TokenCount>, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let request =
-        parse_request(&body, &headers, &documents)?.raw.validate(&generation.app.limits.prompts);
+    let request = parse_request(&body, &headers, &documents)?
+        .raw
+        .validate(&generation.app.limits.get().prompts);
     let request = request.map_err(|error| to_anthropic_error_path(error.into()))?;
     Ok(Json(TokenCount { input_tokens: estimate::estimate_prompt_tokens(&request) }))
 }

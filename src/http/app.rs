@@ -30,11 +30,12 @@ use crate::http::limits::HttpLimits;
 use crate::http::metrics::MetricsScrapeCache;
 use crate::http::origin::OriginAllowlist;
 use crate::http::proxies::origin_address;
-use crate::http::rate_limit::HttpRateLimiter;
+use crate::http::rate_limit::{HttpRateLimiter, RequestRateLimits};
 use crate::http::server::{PeerAddr, ServerShutdownState};
 use crate::messages::addr::Deadline;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
+use crate::reloadable::Reloadable;
 
 /// State shared by all handlers: actor handles, limits and access rules. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -43,7 +44,7 @@ pub struct AppState(Arc<AppStateInner>);
 #[derive(Debug)]
 struct AppStateInner {
     parameters: AppStateArgs,
-    rate_limiter: HttpRateLimiter,
+    rate_limiter: Reloadable<(RequestRateLimits, HttpRateLimiter)>,
     /// Permits that limit concurrent requests.
     request_permits: Arc<Semaphore>,
     openapi_document: CachedOpenApiJson,
@@ -63,9 +64,9 @@ pub struct AppStateArgs {
     /// Authentication and authorization policy.
     pub auth: TokenAuthPolicy,
     /// Allowed `Host` and `Origin` values.
-    pub origins: OriginAllowlist,
+    pub origins: Reloadable<OriginAllowlist>,
     /// Resource limits and timeouts.
-    pub limits: HttpLimits,
+    pub limits: Reloadable<HttpLimits>,
     /// Readiness state, which signals when the node is draining.
     pub readiness: ServerShutdownState,
     /// Start time of the node.
@@ -82,10 +83,11 @@ pub struct AppStateArgs {
 impl AppState {
     /// Creates the handler state.
     pub fn new(parameters: AppStateArgs) -> Self {
-        let rate_limiter = HttpRateLimiter::new(&parameters.limits.rates);
-        let request_permits = Arc::new(Semaphore::new(parameters.limits.requests_max));
+        let limits = parameters.limits.get();
+        let rate_limiter = (limits.rates, HttpRateLimiter::new(&limits.rates)).into();
+        let request_permits = Arc::new(Semaphore::new(limits.requests_max));
         Self(Arc::new(AppStateInner {
-            body_memory_limiter: BodyMemoryLimiter::new(parameters.limits.large_bodies_bytes_max),
+            body_memory_limiter: BodyMemoryLimiter::new(limits.large_bodies_bytes_max),
             parameters,
             rate_limiter,
             request_permits,
@@ -153,7 +155,7 @@ impl AppState {
             }
         }
         if headers.contains_key(AUTHORIZATION) {
-            self.0.rate_limiter.enforce_invalid_token_limit(peer, headers)?;
+            self.rate_limiter().enforce_invalid_token_limit(peer, headers)?;
         }
         Err(match location {
             CallerNetworkLocation::Proxied => error.with_details(
@@ -181,9 +183,13 @@ impl AppState {
         &self.0.metrics_cache
     }
 
-    /// Returns the per-client rate limiter.
-    pub(super) fn rate_limiter(&self) -> &HttpRateLimiter {
-        &self.0.rate_limiter
+    /// Returns the per-client rate limiter, which starts anew when a reload changes the rates.
+    pub(super) fn rate_limiter(&self) -> HttpRateLimiter {
+        let rates = self.limits.get().rates;
+        if self.0.rate_limiter.get().0 != rates {
+            self.0.rate_limiter.set((rates, HttpRateLimiter::new(&rates)));
+        }
+        self.0.rate_limiter.get().1.clone()
     }
 
     /// Acquires a permit for one concurrent request. Health checks need none (`None`), so they are served even under
@@ -221,7 +227,7 @@ impl FromRequestParts<AppState> for RequestDeadline {
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
         let deadline = parts.extensions.get::<Self>().copied();
-        Ok(deadline.unwrap_or_else(|| Self(Deadline::after(app.limits.request_timeout))))
+        Ok(deadline.unwrap_or_else(|| Self(Deadline::after(app.limits.get().request_timeout))))
     }
 }
 

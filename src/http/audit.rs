@@ -54,6 +54,8 @@ const RECORDED_FIELDS: &[&str] = &[
     "priority",
     "requests_per_minute",
     "tokens_per_day",
+    "usd_per_day",
+    "usd_per_month",
 ];
 
 /// Request extension in which the JSON extractor leaves the [`RECORDED_FIELDS`] of an audited call.

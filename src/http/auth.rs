@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bizra_config::AuthMode;
+use bizra_domain::inference::egress::CallerKey;
 use bizra_domain::ledger::KEY_PREFIX;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::bytes::to_hex;
@@ -191,12 +192,13 @@ impl TokenAuthPolicy {
     pub fn verify_owner_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let unauthorized =
             |error| Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
-        // Anthropic clients send their key in `x-api-key`.
-        if let Some(key) = headers.get(X_API_KEY)
-            && !headers.contains_key(AUTHORIZATION)
-        {
-            let is_valid = self.token.load().matches(key.as_bytes());
-            return if is_valid { Ok(()) } else { unauthorized("invalid token for this node") };
+        // Anthropic clients send their key in `x-api-key`. The other header may then hold a provider's.
+        match headers.get(X_API_KEY) {
+            Some(key) if self.token.load().matches(key.as_bytes()) => return Ok(()),
+            Some(_) if !headers.contains_key(AUTHORIZATION) => {
+                return unauthorized("invalid token for this node");
+            }
+            _ => {}
         }
         let mut values = headers.get_all(AUTHORIZATION).iter();
         match (values.next().map(|value| parse_bearer_token(value.as_bytes())), values.next()) {
@@ -240,6 +242,16 @@ pub(super) fn extract_api_key(headers: &HeaderMap) -> Option<&[u8]> {
     bearers
         .chain(headers.get(X_API_KEY).map(AsRef::as_ref))
         .find(|it| it.starts_with(KEY_PREFIX.as_bytes()))
+}
+
+impl TokenAuthPolicy {
+    /// Returns the credential in `headers` that may be the caller's own key for a provider: one that is not this node's.
+    pub(super) fn caller_key(&self, headers: &HeaderMap) -> Option<CallerKey> {
+        let bearer = headers.get(AUTHORIZATION).and_then(|it| parse_bearer_token(it.as_bytes()));
+        let credentials = headers.get(X_API_KEY).map(AsRef::as_ref).into_iter().chain(bearer);
+        let mut others = credentials.filter(|it| !self.token.load().matches(it));
+        others.find_map(|it| CallerKey::new(std::str::from_utf8(it).ok()?))
+    }
 }
 
 /// Extracts the token from an `Authorization: Bearer` value (RFC 6750). The scheme is case-insensitive.

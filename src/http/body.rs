@@ -59,7 +59,9 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
-        read_json_body_with_limit(request, app.limits.body_bytes_max, &app.limits).await.map(Self)
+        read_json_body_with_limit(request, app.limits.get().body_bytes_max, &app.limits.get())
+            .await
+            .map(Self)
     }
 }
 
@@ -73,7 +75,9 @@ impl FromRequest<AppState> for JsonObjectBody {
             // null.
             other => deserialize_value::<BTreeMap<String, IgnoredAny>>(&other).map(|_| other),
         };
-        read_and_parse(request, app.limits.body_bytes_max, &app.limits, parse).await.map(Self)
+        read_and_parse(request, app.limits.get().body_bytes_max, &app.limits.get(), parse)
+            .await
+            .map(Self)
     }
 }
 
@@ -132,8 +136,8 @@ impl FromRequest<AppState> for RawBody {
     async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
         require_json_content_type(ErrorFormat::Native, request.headers())?;
         let (parts, body) = request.into_parts();
-        let bytes_max = app.limits.body_bytes_max.saturating_mul(2);
-        Ok(Self(read_body(&parts.headers, body, bytes_max, &app.limits, None).await?))
+        let bytes_max = app.limits.get().body_bytes_max.saturating_mul(2);
+        Ok(Self(read_body(&parts.headers, body, bytes_max, &app.limits.get(), None).await?))
     }
 }
 

@@ -53,8 +53,10 @@ pub(super) struct CachedOpenApiJson(OnceLock<String>);
 /// Returns this OpenAPI document.
 #[utoipa::path(get, path = "/openapi.json", responses((status = 200, body = AnyJson)))]
 pub(super) async fn serve_openapi_json(State(app): State<AppState>) -> Response {
-    let document =
-        app.openapi_document().0.get_or_init(|| openapi::build_document(&app.limits).to_string());
+    let document = app
+        .openapi_document()
+        .0
+        .get_or_init(|| openapi::build_document(&app.limits.get()).to_string());
     let json = HeaderValue::from_static("application/json");
     ([(CONTENT_TYPE, json)], document.clone()).into_response()
 }

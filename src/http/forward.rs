@@ -66,7 +66,7 @@ impl ForwardableRequest {
         };
         let mut original = None;
         let mut outline = None;
-        if generation.app.limits.forwarded_apis.contains(&api) && is_forwardable(&body) {
+        if generation.app.limits.get().forwarded_apis.contains(&api) && is_forwardable(&body) {
             let (mut request, request_outline) = match validated {
                 Ok(_) => (ClientRequest::new(api, body), None),
                 Err(_) => read_outline(api, body),

@@ -7,6 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bizra_api::preferences::AppliedPreferences;
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::egress::CallerKey;
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceError, InferenceRequest, ModelLoadOptions};
@@ -176,6 +177,7 @@ pub(super) struct GenerationRequestContext {
     pub(super) never_external: bool,
     /// Conversation id that the client sent in a header such as `x-session-id`.
     session_id: Option<String>,
+    caller_key: Option<CallerKey>,
 }
 
 impl FromRequestParts<AppState> for GenerationRequestContext {
@@ -200,6 +202,7 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
             request_id,
             timeout,
             never_external: external.is_some(),
+            caller_key: app.auth.caller_key(&parts.headers),
             session_id: SESSION_HEADERS
                 .iter()
                 .find_map(|name| parts.headers.get(*name)?.to_str().ok())
@@ -235,7 +238,8 @@ impl GenerationRequestContext {
             ..task.to_request()
         };
         let result = async {
-            let request = Box::new(raw.validate(&self.app.limits.prompts)?);
+            let mut request = Box::new(raw.validate(&self.app.limits.get().prompts)?);
+            request.caller_key.clone_from(&self.caller_key);
             let (deadline, request_id) = (
                 self.timeout.shorten_deadline(self.deadline, false),
                 self.request_id.as_str().to_owned(),
@@ -291,7 +295,7 @@ impl GenerationRequestContext {
             let requested_subject =
                 preference_subject.as_ref().map(|(path, name)| (*path, name.as_str()));
             let subject = preferences::resolve_preference_subject(app, *client, requested_subject)?;
-            let lookup_deadline = deadline.capped_to_timeout(app.limits.request_timeout);
+            let lookup_deadline = deadline.capped_to_timeout(app.limits.get().request_timeout);
             let (system, applied) = preferences::add_preferences_to_system_prompt(
                 app,
                 lookup_deadline,
@@ -342,7 +346,7 @@ impl GenerationRequestContext {
         let runs_tools =
             tool_loop::expand_server_side_tools(self, &mut raw, parsed.choice_count).await?;
         let wants_memory = raw.memory;
-        let request = Box::new(raw.validate(&self.app.limits.prompts)?);
+        let request = Box::new(raw.validate(&self.app.limits.get().prompts)?);
         Ok(ValidatedGenerationRequest { request, options: parsed, wants_memory, runs_tools })
     }
 
@@ -364,6 +368,7 @@ impl GenerationRequestContext {
         } = options;
         self.deadline = self.timeout.shorten_deadline(self.deadline, is_stream);
         (request.backend, request.session_id) = (backend, self.session_id.clone());
+        request.caller_key = self.caller_key.take();
         let request_changes = AppliedRequestChanges {
             substitutions,
             ..self.augment_prompt(&mut request, wants_memory, preference_subject).await?

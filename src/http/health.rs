@@ -112,7 +112,7 @@ impl HealthSnapshot {
 
     async fn capture(app: &AppState) -> Self {
         // The snapshot is shared, so it must not depend on the deadline of the caller that triggers it.
-        let deadline = Deadline::after(ACTOR_QUERY_TIMEOUT.min(app.limits.request_timeout));
+        let deadline = Deadline::after(ACTOR_QUERY_TIMEOUT.min(app.limits.get().request_timeout));
         let cluster_error = async {
             let status = app.handles.cluster.as_ref()?.status(deadline).await;
             status.unwrap_or_else(|error| Err(error.into())).err().map(|it| it.to_string())

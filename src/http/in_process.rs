@@ -16,13 +16,13 @@ use crate::http::app::{AppState, AppStateArgs, IdentifiedClient, RequestDeadline
 use crate::http::auth::{BearerToken, TokenAuthPolicy};
 use crate::http::error::ApiError;
 use crate::http::limits::HttpLimits;
-use crate::http::origin::OriginAllowlist;
 use crate::http::request_id::RequestId;
 use crate::http::router::router_without_middleware;
 use crate::http::server::{PeerAddr, ServerShutdownState};
 use crate::messages::addr::Deadline;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
+use crate::reloadable::Reloadable;
 
 /// Client that calls the API's handlers as the node's owner. Cheap to clone.
 ///
@@ -31,9 +31,19 @@ use crate::metrics::Metrics;
 pub struct InProcessClient(Router);
 
 impl InProcessClient {
+    /// Returns the limits of in-process calls.
+    pub(crate) fn limits(config: &Config) -> HttpLimits {
+        HttpLimits {
+            body_bytes_max: usize::MAX,
+            body_values_max: usize::MAX,
+            ..HttpLimits::from_config(config)
+        }
+    }
+
     /// Creates the handler state for in-process calls, which is separate from that of the listener.
     pub(crate) fn build_app_state(
         config: &Config,
+        limits: Reloadable<HttpLimits>,
         handles: ActorHandles,
         metrics: Metrics,
         embedder: EmbedderId,
@@ -46,12 +56,8 @@ impl InProcessClient {
                 AuthMode::TrustLoopback,
                 BearerToken::new(String::new().into()),
             ),
-            origins: OriginAllowlist::default(),
-            limits: HttpLimits {
-                body_bytes_max: usize::MAX,
-                body_values_max: usize::MAX,
-                ..HttpLimits::from_config(config)
-            },
+            origins: Reloadable::default(),
+            limits,
             readiness: ServerShutdownState::default(),
             started_at: Instant::now(),
             data_dir: config.node.data_dir.clone(),

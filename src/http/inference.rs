@@ -93,6 +93,8 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             requested_tier: answer.requested_tier.map(|tier| tier.as_str().to_owned()),
             degraded: answer.is_degraded,
             attempts: answer.attempts.iter().map(BackendAttemptSummary::from).collect(),
+            fallbacks: answer.fallbacks,
+            cost: generated.cost.map(|it| *it),
             prompt_tokens: generated.prompt_tokens,
             completion_tokens: generated.completion_tokens,
             tokens_estimated: generated.is_estimated,
@@ -237,7 +239,7 @@ pub(super) async fn recommend_tier(
         max_tokens: request.max_tokens,
         ..RawInferenceRequest::default()
     };
-    let InferenceRequest { prompt, max_tokens, .. } = raw.validate(&app.limits.prompts)?;
+    let InferenceRequest { prompt, max_tokens, .. } = raw.validate(&app.limits.get().prompts)?;
     let recommendation = app
         .handles
         .inference

@@ -30,7 +30,12 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             AccessClass::Read,
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
-            [routes!(list_api_keys), routes!(usage_report), routes!(peer_usage_balances)],
+            [
+                routes!(list_api_keys),
+                routes!(usage_report),
+                routes!(usage_csv),
+                routes!(peer_usage_balances),
+            ],
         ),
         route_group(
             AccessClass::Read,
@@ -302,6 +307,17 @@ async fn usage_report(
     Ok(Json(app.handles.ledger.usage(deadline, days).await??))
 }
 
+/// Returns tokens and cost as CSV, with one line for each day, account, machine and model.
+#[utoipa::path(get, path = "/api/v1/usage/csv", params(UsageQuery), responses((status = 200, body = String, content_type = "text/csv")))]
+async fn usage_csv(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    query: Result<Query<UsageQuery>, QueryRejection>,
+) -> Result<impl axum::response::IntoResponse, ApiError> {
+    let csv = app.handles.ledger.usage_csv(deadline, query?.validated_days()?).await??;
+    Ok(([("content-type", "text/csv; charset=utf-8")], csv))
+}
+
 /// Returns the usage that this node and each member have served for each other.
 #[utoipa::path(get, path = "/api/v1/pool/balance", responses((status = 200, body = MemberUsageBalances)))]
 async fn peer_usage_balances(
@@ -346,14 +362,18 @@ impl From<ApiKeyDenial> for ApiError {
             ApiKeyDenial::UnknownKey | ApiKeyDenial::Expired | ApiKeyDenial::Suspended => {
                 Self::new(StatusCode::UNAUTHORIZED, code, text)
             }
-            ApiKeyDenial::ModelNotAllowed(_) => Self::forbidden(code, text).with_details("$.model"),
+            ApiKeyDenial::ModelNotAllowed(_) | ApiKeyDenial::UnknownPrice(_) => {
+                Self::forbidden(code, text).with_details("$.model")
+            }
             ApiKeyDenial::LeaseUnavailable => Self::unavailable(code, text),
             ApiKeyDenial::BudgetReserved
             | ApiKeyDenial::LeasePending
             | ApiKeyDenial::LeaseStranded => {
                 Self::too_many_requests(code, text, Self::SHORT_RETRY_DELAY)
             }
-            ApiKeyDenial::RateLimited(wait) | ApiKeyDenial::BudgetSpent { wait, .. } => {
+            ApiKeyDenial::RateLimited(wait)
+            | ApiKeyDenial::BudgetSpent { wait, .. }
+            | ApiKeyDenial::SpendingLimit { wait, .. } => {
                 Self::too_many_requests(code, text, wait).with_uncapped_retry_after(wait)
             }
         }

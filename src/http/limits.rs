@@ -52,8 +52,7 @@ pub struct HttpLimits {
     /// Timeout from receiving a prompt to the end of its answer. On expiry the text so far is returned, or 504 if there
     /// is none. Default one day: generation may continue as long as tokens arrive and the client waits.
     pub generate_timeout: Duration,
-    /// Grace period for in-flight requests at shutdown, after which they get 503. Default 14 s, so that a node stops
-    /// within 25 s.
+    /// Grace period for in-flight requests at shutdown, after which they get 503. Default 300 s, for long answers.
     pub shutdown_grace: Duration,
     /// Limits on the contents of a generation request; exceeding one returns 400.
     pub prompts: request::RequestLimits,
@@ -211,7 +210,7 @@ impl Default for HttpLimits {
             request_timeout: Duration::from_secs(30),
             act_timeout: Duration::from_secs(120),
             generate_timeout: Duration::from_secs(86_400),
-            shutdown_grace: Duration::from_secs(14),
+            shutdown_grace: Duration::from_secs(300),
             prompts: request::RequestLimits::default(),
             forwarded_apis: Vec::new(),
             sockets: WebSocketLimits::default(),

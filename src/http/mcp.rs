@@ -160,7 +160,7 @@ async fn call_tool(
         ..RawInferenceRequest::default()
     };
     let (request_id, request) =
-        (request_id.as_str().to_owned(), Box::new(raw.validate(&app.limits.prompts)?));
+        (request_id.as_str().to_owned(), Box::new(raw.validate(&app.limits.get().prompts)?));
     let answer =
         app.handles.inference.generate(deadline, request_id, client, request, None, None).await??;
     Ok(ToolResult {

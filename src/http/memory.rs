@@ -113,7 +113,7 @@ async fn list_documents(
     RequestDeadline(deadline): RequestDeadline,
     CallerMemoryScope(account): CallerMemoryScope,
 ) -> Result<Json<DocumentListResponse>, ApiError> {
-    let deadline = deadline.capped_to_timeout(app.limits.request_timeout);
+    let deadline = deadline.capped_to_timeout(app.limits.get().request_timeout);
     let name = account_from_client_storage_id(&account.id).to_owned();
     let listing = app.handles.pattern_memory.list_documents(deadline, account.id).await??;
     Ok(Json(DocumentListResponse {
@@ -154,7 +154,8 @@ async fn add_document(
     request: Request,
 ) -> Result<Response, ApiError> {
     let AddDocumentRequest { name, text, data, stream } =
-        read_json_body_with_limit(request, app.limits.prompt_bytes_max, &app.limits).await?;
+        read_json_body_with_limit(request, app.limits.get().prompt_bytes_max, &app.limits.get())
+            .await?;
     let document = DocumentId::new(&authorize_memory_request(&app, client, true)?, &name)?;
     let (sender, progress) = watch::channel(DocumentProgress::default());
     let readiness = app.readiness.clone();
@@ -298,7 +299,7 @@ pub(super) async fn add_retrieved_passages_to_chat(
 ) -> Result<RetrievedPromptContext, ApiError> {
     let (account, deadline) = (
         authorize_memory_request(app, client, false)?,
-        deadline.capped_to_timeout(app.limits.act_timeout),
+        deadline.capped_to_timeout(app.limits.get().act_timeout),
     );
     let models = app.allowed_models(client, deadline).await?;
     let model = match &request.model {

@@ -954,7 +954,7 @@ pub(super) async fn pull(
                 let mut info: PullInfo = next?;
                 while last_sent.as_ref() == Some(&info) {
                     tokio::time::sleep(PULL_POLL_INTERVAL).await;
-                    let poll_deadline = Deadline::after(app.limits.request_timeout);
+                    let poll_deadline = Deadline::after(app.limits.get().request_timeout);
                     match app.handles.models.find(poll_deadline, id.clone()).await {
                         Ok(Ok(latest)) => info = latest,
                         // Only recent pulls are tracked, so a slow reader can miss the end of its own.

@@ -55,6 +55,8 @@ const TAGS: &[(&str, &str)] = &[
     ("node", "Health, status and capabilities of the node."),
     ("accounts", "Export and removal of a person's data."),
     ("actors", "Supervision tree and fault injection."),
+    ("config", "Reloading node.toml."),
+    ("providers", "Cloud providers."),
     ("constitution", "The policy that the gates enforce."),
     ("conversations", "Saved conversations of the web UI."),
     ("federation", "Federation peers and proposals."),

@@ -16,7 +16,7 @@ use hyper::{HeaderMap, StatusCode, Uri};
 
 use crate::http::error::ApiError;
 
-/// Lifetime of a cached CORS preflight result, in seconds. Short, because the allowed origins may change when the node restarts.
+/// Lifetime of a cached CORS preflight result, in seconds. Short, because the allowed origins may change with a reload.
 const PREFLIGHT_MAX_AGE_S: &str = "600";
 
 /// Allowlist of host names and CORS origins.
@@ -52,6 +52,14 @@ pub enum OriginError {
 }
 
 impl OriginAllowlist {
+    /// Like [`Self::new`], and keeps the host names of this list that are allowed only over TLS.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn replaced(&self, hosts: &[String], origins: &[String]) -> Result<Self, OriginError> {
+        Ok(Self { tls_hosts: self.tls_hosts.clone(), ..Self::new(hosts, origins)? })
+    }
+
     /// Creates an allowlist of `hosts` (names without port) and CORS `origins`.
     ///
     /// `localhost` and IP addresses are always allowed as hosts. An origin is `scheme://host[:port]`, or `scheme://*`

@@ -56,7 +56,7 @@ pub(super) async fn track_request(
     mut request: Request,
     next: Next,
 ) -> Response {
-    app.limits.proxies.apply_forwarded_client_address(&mut request);
+    app.limits.get().proxies.apply_forwarded_client_address(&mut request);
     let id = RequestId::from_headers_or_random(request.headers());
     request.extensions_mut().insert(id.clone());
     let route = matched_route(&request);
@@ -128,9 +128,9 @@ async fn validate_and_dispatch_request(
 ) -> Response {
     let headers = request.headers();
     let is_tls = request.extensions().get::<TlsConnectionMarker>().is_some();
-    let origin = app.origins.check_host(request.uri(), headers, is_tls).and_then(|host| {
-        let origin = app.origins.check_origin(&host, headers)?;
-        check_header_size(headers, app.limits.header_bytes_max)?;
+    let origin = app.origins.get().check_host(request.uri(), headers, is_tls).and_then(|host| {
+        let origin = app.origins.get().check_origin(&host, headers)?;
+        check_header_size(headers, app.limits.get().header_bytes_max)?;
         Ok(origin)
     });
     let origin = match origin {
@@ -314,6 +314,7 @@ mod tests {
                 gate_chain: unbound_addr(&metrics),
                 envelope: unbound_addr(&metrics),
                 audit: unbound_addr(&metrics),
+                config: unbound_addr(&metrics),
                 hunter: unbound_addr(&metrics),
                 ledger: unbound_addr(&metrics),
                 cluster: None,
@@ -330,8 +331,8 @@ mod tests {
             },
             metrics,
             auth: TokenAuthPolicy::new(AuthMode::Local, BearerToken::new(String::from("x").into())),
-            origins: OriginAllowlist::default(),
-            limits: HttpLimits::default(),
+            origins: OriginAllowlist::default().into(),
+            limits: HttpLimits::default().into(),
             readiness: ServerShutdownState::default(),
             started_at: Instant::now(),
             data_dir: "/".into(),

@@ -31,7 +31,7 @@ pub use crate::http::rate_limit::RateLimitClass;
 use crate::http::request_log::track_request;
 use crate::http::server::PeerAddr;
 use crate::http::{
-    actors, agents, anthropic, backends, body, bundle, chain, constitution, conversations,
+    actors, agents, anthropic, backends, body, bundle, chain, config, constitution, conversations,
     decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
     inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns,
     personal_data, preferences, rerank, sign_in, status, tlog, token, tokenizer, ui, ws,
@@ -116,6 +116,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         docs::routes(),
         ui::routes(),
         actors::routes(),
+        config::routes(),
         constitution::routes(),
         identity::routes(),
         token::routes(),
@@ -186,7 +187,7 @@ pub fn router(app: AppState) -> Router {
     let websockets = ws::add_websocket_middleware(
         router_with_auth_and_timeouts(&app, &ROUTE_TABLE.websockets),
         rpc_router,
-        &app.limits.sockets,
+        &app.limits.get().sockets,
     );
     with_middleware(&app, operations.merge(websockets))
 }
@@ -324,9 +325,8 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
         if group.is_probe && group.class == AccessClass::Open {
             return merged.merge(group.router.clone());
         }
-        let timeout = group.timeout_kind.timeout(&app.limits);
         let middleware = from_fn_with_state(
-            (app.clone(), group.class, group.audience, timeout),
+            (app.clone(), group.class, group.audience, group.timeout_kind),
             authorize_and_enforce_deadline,
         );
         let router = group.router.clone().route_layer(middleware);
@@ -362,11 +362,11 @@ fn limit_account_changes(
 
 /// Middleware that authorizes a request and enforces its deadline.
 async fn authorize_and_enforce_deadline(
-    State((app, class, audience, route_timeout)): State<(
+    State((app, class, audience, timeout_kind)): State<(
         AppState,
         AccessClass,
         Audience,
-        Duration,
+        RouteTimeoutKind,
     )>,
     mut request: Request,
     next: Next,
@@ -394,10 +394,10 @@ async fn authorize_and_enforce_deadline(
             }
             // Receive the body first, so that a slow upload does not consume the generation deadline.
             AccessClass::Act => {
-                request = body::buffer_json_body(request, &app.limits, &mut permit).await?
+                request = body::buffer_json_body(request, &app.limits.get(), &mut permit).await?
             }
         }
-        let deadline = Deadline::after(route_timeout);
+        let deadline = Deadline::after(timeout_kind.timeout(&app.limits.get()));
         request.extensions_mut().insert(RequestDeadline(deadline));
         let handler = CALLER.clone().run_as_caller(next.run(request));
         let handler = tokio::time::timeout_at(deadline.instant() + DEADLINE_GRACE, handler);

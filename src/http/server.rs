@@ -268,7 +268,18 @@ impl HttpServer {
         accept_loops.0.shutdown().await;
         self.0.connections.close();
         self.0.shutdown_stage.send_modify(|stage| *stage += 1);
-        let graceful_close = timeout(self.0.limits.shutdown_grace, self.0.connections.wait());
+        let (grace, notice_delay) = (self.0.limits.shutdown_grace, Duration::from_secs(1));
+        let graceful_close = timeout(grace, async {
+            if timeout(notice_delay, self.0.connections.wait()).await.is_err() {
+                let (connections, seconds_max) = (self.0.connections.len(), grace.as_secs());
+                tracing::info!(
+                    connections,
+                    seconds_max,
+                    "waiting for running requests; a second signal stops at once"
+                );
+                self.0.connections.wait().await;
+            }
+        });
         if graceful_close.await.is_ok() {
             return 0;
         }

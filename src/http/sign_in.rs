@@ -85,7 +85,7 @@ async fn create_owner_link(
     // Required in every auth mode, because the link is exchanged for the token, which works from anywhere.
     app.auth.verify_owner_token(request.headers())?;
     let request: SignInLinkRequest =
-        read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits).await?;
+        read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits.get()).await?;
     validate_url(&request.url)?;
     let valid_ms = i64::try_from(SIGN_IN_LINK_VALID.as_millis()).unwrap_or_default();
     build_link(&request.url, &app.auth.issue_sign_in_code()?, valid_ms, false).map(Json)
@@ -130,7 +130,7 @@ async fn sign_in(
     let (mut parts, body) = request.into_parts();
     let request = Request::from_parts(parts.clone(), body);
     let SignInRequest { code } =
-        read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits).await?;
+        read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits.get()).await?;
     let digest = domain_separated_digest(code.as_bytes());
     let token = app.auth.redeem_sign_in_code(&digest);
     let invited =

@@ -62,6 +62,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
         "node.js"
         "own-account.js"
         "proof.js"
+        "providers.js"
         "sidebar.js"
         "style.css"
         "talk.js"

@@ -1,4 +1,4 @@
-//! Reservation and charging of API keys' token budgets during a request.
+//! Reservation and charging of budgets, in tokens and in money, during a request.
 //!
 //! The budgets are behind a lock instead of the ledger actor's mailbox: a reservation must last as long as its request,
 //! which survives actor restarts, and must be released when the request is dropped.
@@ -9,18 +9,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
+use bizra_domain::inference::{InferenceError, InferenceRequest};
 use bizra_domain::ledger::{
-    Account, ApiKey, ApiKeyDenial, ApiKeyRegistry, ClientPermissions, LedgerEntry,
-    PrivateAnswerMetadata, RequestTokenUpperBound, TokenReservation, UsageCounters,
-    client_storage_id,
+    Account, ApiKey, ApiKeyDenial, ApiKeyRegistry, BudgetStatus, ClientPermissions, CostEstimate,
+    LedgerEntry, PrivateAnswerMetadata, RequestTokenUpperBound, SpendingReservation,
+    TokenReservation, UsageCounters, client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::question::Salt;
+use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -51,8 +52,12 @@ struct ClientAccountsInner {
     /// Signals that an API key or the owner's token has been revoked.
     revocations: watch::Sender<()>,
     meter: UsageLedgerMeter,
-    write_ledger_entry: Box<dyn Fn(LedgerEntry) + Send + Sync>,
+    write_ledger_entry: Box<dyn Fn(LedgerEntry) -> LedgerWrite + Send + Sync>,
+    send_alert: Box<dyn Fn(BudgetStatus) + Send + Sync>,
 }
+
+/// A queued write to the usage ledger, which resolves once it is durable. Dropping it does not cancel the write.
+pub type LedgerWrite = BoxFuture<'static, Result<(), String>>;
 
 impl fmt::Debug for ClientAccounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -63,17 +68,23 @@ impl fmt::Debug for ClientAccounts {
 impl Default for ClientAccounts {
     /// Creates an instance without API keys that records no usage.
     fn default() -> Self {
-        Self::new(ApiKeyRegistry::default(), UsageLedgerMeter::default(), drop)
+        Self::new(
+            ApiKeyRegistry::default(),
+            UsageLedgerMeter::default(),
+            |_| Box::pin(async { Ok(()) }),
+            drop,
+        )
     }
 }
 
 impl ClientAccounts {
-    /// Creates the registry of API keys and budgets. `write_ledger_entry` records the token usage of an answer that
-    /// never got a signed envelope, and must not block.
+    /// Creates the registry of API keys and budgets. `write_ledger_entry` records money, and the tokens of an answer
+    /// that never got a signed envelope. `send_alert` gets each budget that reaches 80 %. Neither may block.
     pub fn new(
         key_registry: ApiKeyRegistry,
         meter: UsageLedgerMeter,
-        write_ledger_entry: impl Fn(LedgerEntry) + Send + Sync + 'static,
+        write_ledger_entry: impl Fn(LedgerEntry) -> LedgerWrite + Send + Sync + 'static,
+        send_alert: impl Fn(BudgetStatus) + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(ClientAccountsInner {
             key_registry: Mutex::new(key_registry),
@@ -84,6 +95,7 @@ impl ClientAccounts {
             revocations: watch::Sender::new(()),
             meter,
             write_ledger_entry: Box::new(write_ledger_entry),
+            send_alert: Box::new(send_alert),
         }))
     }
 
@@ -256,10 +268,30 @@ impl ClientAccounts {
         client: ClientIdentity,
         usage_max: RequestTokenUpperBound<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
+        let reserve = || self.lock_key_registry().reserve(client, usage_max, clock::now_ms());
+        let reservation = self.wait_for_budget(client, reserve).await.inspect_err(|_| {
+            self.lock_key_registry()
+                .account_of(client)
+                .inspect(|account| self.0.meter.record_request(account, "denied"));
+        })?;
+        Ok(Arc::new(TokenBudgetHold {
+            accounts: self.clone(),
+            client,
+            reservation,
+            state: Mutex::default(),
+        }))
+    }
+
+    /// Calls `reserve` until it succeeds, or fails for a reason that waiting does not remove.
+    async fn wait_for_budget<T>(
+        &self,
+        client: ClientIdentity,
+        mut reserve: impl FnMut() -> Result<T, ApiKeyDenial>,
+    ) -> Result<T, ApiKeyDenial> {
         let (mut waiter_guard, mut lease_requested_at) = (None, None);
         loop {
             let budget_released = self.0.budget_released.notified();
-            let result = self.lock_key_registry().reserve(client, usage_max, clock::now_ms());
+            let result = reserve();
             let may_wait = match result {
                 Err(ApiKeyDenial::LeasePending) => {
                     let waited = lease_requested_at.get_or_insert_with(Instant::now).elapsed();
@@ -269,7 +301,7 @@ impl ClientAccounts {
                     }
                     waited < LEASE_WAIT_MAX
                 }
-                _ => result == Err(ApiKeyDenial::BudgetReserved),
+                _ => matches!(result, Err(ApiKeyDenial::BudgetReserved)),
             };
             if may_wait
                 && Arc::strong_count(
@@ -279,17 +311,7 @@ impl ClientAccounts {
                 budget_released.await;
                 continue;
             }
-            let reservation = result.inspect_err(|_| {
-                self.lock_key_registry()
-                    .account_of(client)
-                    .inspect(|account| self.0.meter.record_request(account, "denied"));
-            })?;
-            return Ok(Arc::new(TokenBudgetHold {
-                accounts: self.clone(),
-                client,
-                reservation,
-                state: Mutex::default(),
-            }));
+            return result;
         }
     }
 
@@ -352,8 +374,60 @@ impl TokenBudgetHold {
         }
     }
 
-    /// Returns a copy of this token reservation that charges nothing to the client. Used for extra model calls that the
-    /// node itself makes for the request, which are still queued under the client's identity.
+    /// Reserves money for one call of `model` at the provider `machine`, and waits as for tokens. `estimate` is called
+    /// only if a budget applies; it returns `None` if the price is unknown.
+    ///
+    /// The reservation is written to the ledger before this returns, so that a crash cannot lose a charge.
+    ///
+    /// # Errors
+    /// [`InferenceError::Denied`], or [`InferenceError::Unavailable`] if the ledger cannot be written.
+    pub async fn reserve_spending(
+        &self,
+        machine: &str,
+        model: &str,
+        estimate: impl Fn() -> Option<CostEstimate>,
+    ) -> Result<SpendingHold, InferenceError> {
+        let TokenReservation { account, subaccount, .. } = &self.reservation;
+        let account = subaccount.as_ref().unwrap_or(account);
+        let reserve_with = |estimate| {
+            let mut registry = self.accounts.lock_key_registry();
+            registry.reserve_spending(account, machine, model, estimate, clock::now_ms())
+        };
+        let reservation = match reserve_with(None) {
+            Err(ApiKeyDenial::UnknownPrice(_)) => {
+                let estimate = estimate();
+                self.accounts.wait_for_budget(self.client, || reserve_with(estimate)).await
+            }
+            reservation => reservation,
+        }?;
+        let mut hold = SpendingHold {
+            accounts: self.accounts.clone(),
+            entry: LedgerEntry {
+                day: reservation.day,
+                account: account.clone(),
+                machine: machine.to_owned(),
+                model: format!("{model:.128}"),
+                usage: UsageCounters::default(),
+            },
+            prepaid_nanousd: reservation.nanousd.cast_signed(),
+            reservation: Some(reservation),
+        };
+        let prepayment =
+            UsageCounters { cost_nanousd: hold.prepaid_nanousd, ..UsageCounters::default() };
+        if let Some(write) = hold.write(prepayment)
+            && let Err(error) = write.await
+        {
+            hold.prepaid_nanousd = 0;
+            return Err(InferenceError::Unavailable(format!(
+                "cannot reserve from the budget: {error}"
+            )));
+        }
+        Ok(hold)
+    }
+
+    /// Returns a copy of this token reservation that charges no tokens to the client. Used for extra model calls that the
+    /// node itself makes for the request, which are still queued under the client's identity, and cost it what a
+    /// provider charges.
     pub fn clone_without_billing(&self) -> Arc<Self> {
         Arc::new(Self {
             accounts: self.accounts.clone(),
@@ -419,7 +493,7 @@ impl Drop for TokenBudgetHold {
             _ if is_charged => {}
             Some(debit) => {
                 let usage = debit.usage;
-                (self.accounts.0.write_ledger_entry)(debit);
+                drop((self.accounts.0.write_ledger_entry)(debit));
                 self.settle_reservation(
                     usage,
                     if usage.output_tokens > 0 { "begun" } else { "abandoned" },
@@ -430,6 +504,60 @@ impl Drop for TokenBudgetHold {
                 if has_failed { "failed" } else { "abandoned" },
             ),
         }
+    }
+}
+
+/// Money reserved for one call of a provider. Dropping it charges what was added, and releases the rest.
+#[derive(Debug)]
+pub struct SpendingHold {
+    accounts: ClientAccounts,
+    /// `None` once it is settled.
+    reservation: Option<SpendingReservation>,
+    /// The charges so far.
+    entry: LedgerEntry,
+    /// What the ledger holds for this call.
+    prepaid_nanousd: i64,
+}
+
+impl SpendingHold {
+    /// Returns the number of output tokens that the budgets cover, if that is fewer than the estimate's.
+    pub fn output_limit(&self) -> Option<u64> {
+        self.reservation.as_ref()?.output_limit
+    }
+
+    /// Adds what the provider charges, in billionths of a US dollar; `None` if the price is unknown.
+    pub fn add_cost(&mut self, nanousd: Option<u64>) {
+        self.entry.usage += UsageCounters {
+            cost_nanousd: nanousd.map_or(0, u64::cast_signed),
+            unpriced_requests: nanousd.is_none().into(),
+            ..UsageCounters::default()
+        };
+    }
+
+    /// Replaces the reservation by the charges. Returns the write to the ledger, if one is needed.
+    pub fn settle(&mut self) -> Option<LedgerWrite> {
+        let (reservation, usage) = (self.reservation.take()?, self.entry.usage);
+        // Queued first, so that no call is admitted on money that the ledger still holds.
+        let write = self.write(UsageCounters {
+            cost_nanousd: usage.cost_nanousd - self.prepaid_nanousd,
+            ..usage
+        });
+        let cost = usage.cost_nanousd.cast_unsigned();
+        let alerts = self.accounts.lock_key_registry().settle_spending(&reservation, cost);
+        self.accounts.wake_budget_waiters();
+        alerts.into_iter().for_each(&self.accounts.0.send_alert);
+        write
+    }
+
+    fn write(&self, usage: UsageCounters) -> Option<LedgerWrite> {
+        let entry = || LedgerEntry { usage, ..self.entry.clone() };
+        (usage != UsageCounters::default()).then(|| (self.accounts.0.write_ledger_entry)(entry()))
+    }
+}
+
+impl Drop for SpendingHold {
+    fn drop(&mut self) {
+        drop(self.settle());
     }
 }
 

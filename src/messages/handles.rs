@@ -6,6 +6,7 @@ use crate::messages::agents::AgentsMsg;
 use crate::messages::audit::AuditMsg;
 use crate::messages::backend::BackendMsg;
 use crate::messages::cluster::ClusterMsg;
+use crate::messages::config::ConfigMsg;
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::EventBus;
@@ -36,6 +37,8 @@ pub struct ActorHandles {
     pub envelope: Addr<EnvelopeMsg>,
     /// Audit actor, which logs privileged API calls.
     pub audit: Addr<AuditMsg>,
+    /// Reloads the configuration, and manages the providers in it.
+    pub config: Addr<ConfigMsg>,
     /// Manages API keys and reports usage.
     pub ledger: Addr<LedgerMsg>,
     /// Shares keys, usage and envelopes with the other replicas; `None` unless the node is a replica.

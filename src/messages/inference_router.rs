@@ -10,6 +10,7 @@ use bizra_domain::inference::{
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::GateCheckReceipt;
+use bizra_proof::answer::ModelFallback;
 use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
 use bizra_proof::question::Salt;
 use tokio::sync::mpsc;
@@ -39,6 +40,8 @@ pub struct SignedAnswer {
     pub is_degraded: bool,
     /// Every backend that was tried, in order.
     pub attempts: Vec<BackendAttempt>,
+    /// Models of the requested alias that were passed over, in order.
+    pub fallbacks: Vec<ModelFallback>,
     /// Time spent queued for backends at capacity.
     pub queue_time: Duration,
     /// Number of images in the chat history replaced by text notes, because no eligible model supports vision.
@@ -163,6 +166,8 @@ requests! {
         } -> Result<TokenizerResponse, InferenceError>;
         /// Lists the models that backends have reported, starting with those that the node runs itself (the `edge` tier).
         models => Models {} -> Vec<ModelInfo>;
+        /// Describes a model that is not listed, but that a server's `models`, `SERVER/MODEL` or an alias would serve.
+        unlisted_model => UnlistedModel { name: String } -> Option<ModelInfo>;
         /// Readiness check: succeeds if a working backend can serve a request that names no model, and otherwise
         /// returns the reason.
         ready => Ready {} -> Result<(), String>;

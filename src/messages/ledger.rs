@@ -55,6 +55,8 @@ requests! {
         pay => Pay { charge: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;
         /// Reports the usage of the last `days` days, including today.
         usage => Usage { days: u32 } -> Result<UsageReport, UsageLedgerError>;
+        /// Like `usage`, as CSV with one line for each day, account, machine and model.
+        usage_csv => UsageCsv { days: u32 } -> Result<String, UsageLedgerError>;
         /// Reports the usage of one account in the last `days` days, including today.
         account_usage => AccountUsage { account: String, days: u32 } -> Result<KeyUsageReport, UsageLedgerError>;
         /// Returns the tokens served to and by each federation peer.

@@ -7,15 +7,16 @@ use bizra_domain::restart::{
 };
 
 use crate::actor::Actor;
-use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
-    agents, audit, backend, cluster, consensus, envelope, gate_chain, gossip, http, hunter,
+    agents, audit, backend, cluster, config, consensus, envelope, gate_chain, gossip, http, hunter,
     identity, inference_router, ledger, models, pattern_memory, preferences, store,
 };
 use crate::messages::addr::Addr;
 use crate::messages::event::EventBus;
 use crate::metrics::Metrics;
-use crate::supervisor::{ChildSpec, LivenessSettings, SupervisorSettings, nested_supervisor_spec};
+use crate::supervisor::{
+    ChildSet, ChildSpec, LivenessSettings, SupervisorSettings, nested_supervisor_spec,
+};
 
 /// Name of the nested supervisor over the inference router and the inference backends.
 pub(super) const INFERENCE: &str = "inference";
@@ -38,19 +39,19 @@ const ACTOR_NAMES: &[&str] = &[
     preferences::NAME,
     hunter::NAME,
     agents::NAME,
+    config::NAME,
     audit::NAME,
     http::NAME,
 ];
 
 /// Returns all actor names that the configuration may refer to, in start order.
-pub(super) fn actor_names(servers: &[RemoteBackend]) -> Vec<String> {
+pub(super) fn actor_names<'s>(servers: impl Iterator<Item = &'s str>) -> Vec<String> {
     let (before, after) = ACTOR_NAMES.split_at(
         ACTOR_NAMES
             .iter()
             .position(|name| *name == inference_router::NAME)
             .unwrap_or(ACTOR_NAMES.len()),
     );
-    let servers = servers.iter().map(RemoteBackend::name);
     before.iter().copied().chain(servers).chain(after.iter().copied()).map(str::to_owned).collect()
 }
 
@@ -59,22 +60,27 @@ pub(super) fn actor_names(servers: &[RemoteBackend]) -> Vec<String> {
 const MAILBOX_HEADROOM: usize = 32;
 
 /// Builds child specs according to the `[supervisor]` configuration.
-#[derive(Debug)]
-pub(super) struct ChildSpecBuilder<'c> {
-    config: &'c bizra_config::SupervisorConfig,
+#[derive(Clone, Debug)]
+pub(super) struct ChildSpecBuilder {
+    config: bizra_config::SupervisorConfig,
     drain_timeout: Duration,
-    metrics: &'c Metrics,
-    events: &'c EventBus,
+    metrics: Metrics,
+    events: EventBus,
 }
 
-impl<'c> ChildSpecBuilder<'c> {
+impl ChildSpecBuilder {
     pub(super) fn new(
-        config: &'c bizra_config::SupervisorConfig,
+        config: &bizra_config::SupervisorConfig,
         drain_timeout: Duration,
-        metrics: &'c Metrics,
-        events: &'c EventBus,
+        metrics: &Metrics,
+        events: &EventBus,
     ) -> Self {
-        Self { config, drain_timeout, metrics, events }
+        Self {
+            config: config.clone(),
+            drain_timeout,
+            metrics: metrics.clone(),
+            events: events.clone(),
+        }
     }
 
     /// Returns the child spec and address of an actor.
@@ -104,16 +110,16 @@ impl<'c> ChildSpecBuilder<'c> {
             self.child_restart_policy(name, A::IS_CRITICAL),
             grace,
             mailbox_capacity,
-            self.metrics,
+            &self.metrics,
             make_actor,
         )
     }
 
     /// Returns the child spec of a nested supervisor over `children`.
-    pub(super) fn supervisor_spec(&self, name: &str, children: Vec<ChildSpec>) -> ChildSpec {
+    pub(super) fn supervisor_spec(&self, name: &str, children: ChildSet) -> ChildSpec {
         // Its children stop one after another.
         let grace = self.shutdown_grace_period(name)
-            * u32::try_from(children.len() + 1).unwrap_or(u32::MAX);
+            * u32::try_from(children.specs().len() + 1).unwrap_or(u32::MAX);
         nested_supervisor_spec(
             name,
             self.child_restart_policy(name, false),
@@ -125,7 +131,7 @@ impl<'c> ChildSpecBuilder<'c> {
 
     /// Returns the settings for one supervisor.
     pub(super) fn supervisor_settings(&self) -> SupervisorSettings {
-        let config = self.config;
+        let config = &self.config;
         SupervisorSettings {
             restart_policy: SupervisorRestartPolicy {
                 intensity: RestartIntensity {

@@ -25,6 +25,7 @@ use crate::metrics::Metrics;
 use crate::node::StartError;
 use crate::node::child_specs::ChildSpecBuilder;
 use crate::node::lan::{LanAddresses, LanCertificate};
+use crate::node::reload::HttpSettings;
 use crate::supervisor::ChildSpec;
 
 /// Bound HTTP sockets that do not accept connections yet.
@@ -38,7 +39,7 @@ pub(super) struct BoundListener {
     lan: Option<LanAddresses>,
     self_signed: Option<LanCertificate>,
     pub(super) auth: TokenAuthPolicy,
-    origins: OriginAllowlist,
+    pub(super) settings: HttpSettings,
 }
 
 impl BoundListener {
@@ -79,21 +80,21 @@ impl BoundListener {
             lan,
             self_signed,
             auth: TokenAuthPolicy::new(config.auth.mode, token),
-            origins,
+            settings: HttpSettings { origins: origins.into(), ..HttpSettings::default() },
         })
     }
 
     /// Returns the child spec of the HTTP actor, and the node's handle to the listener.
     pub(super) fn into_child_spec(
         self,
-        spec_builder: &ChildSpecBuilder<'_>,
+        spec_builder: &ChildSpecBuilder,
         config: &Config,
         handles: &ActorHandles,
         metrics: &Metrics,
         started_at: Instant,
         embedder: EmbedderId,
     ) -> (ChildSpec, RunningListener) {
-        let Self { listener, ollama_listener, address, tls, lan, self_signed, auth, origins } =
+        let Self { listener, ollama_listener, address, tls, lan, self_signed, auth, settings } =
             self;
         let data_dir = config.node.data_dir.clone();
         let mut address_file = AddressFileGuard::new(&data_dir, address);
@@ -106,8 +107,8 @@ impl BoundListener {
             handles: handles.clone(),
             metrics: metrics.clone(),
             auth: auth.clone(),
-            origins,
-            limits: limits.clone(),
+            origins: settings.origins,
+            limits: settings.limits,
             readiness: readiness.clone(),
             started_at,
             data_dir,

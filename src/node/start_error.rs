@@ -86,6 +86,9 @@ pub enum StartError {
     /// A setting of `inference.redaction` cannot be used, or the redaction key file cannot be written.
     #[error("{0}")]
     Redaction(String),
+    /// The downloaded price table cannot be used.
+    #[error("{0}")]
+    PriceTable(String),
     /// A configured host or origin is invalid.
     #[error("{key}: {0}", key = config_key_for_origin_error(.0))]
     Origin(#[from] OriginError),
@@ -155,6 +158,7 @@ impl StartError {
             Self::Keystore(_)
             | Self::KeysMissing { .. }
             | Self::Lock(_)
+            | Self::PriceTable(_)
             | Self::Store(_)
             | Self::JoinCluster(_)
             | Self::ReplicaWithoutDatabase
@@ -163,6 +167,14 @@ impl StartError {
             | Self::LanCertificate(_)
             | Self::Bind { .. }
             | Self::Actors(_) => None,
+        }
+    }
+
+    /// Returns the message, preceded by the place in `sources` of the setting at fault.
+    pub fn with_source(&self, sources: &bizra_config::ConfigValueSources) -> String {
+        match self.config_key() {
+            Some(key) => format!("{}: {self}", sources.source_of(&key)),
+            None => self.to_string(),
         }
     }
 

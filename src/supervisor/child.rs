@@ -11,6 +11,7 @@ use std::time::Duration;
 use bizra_domain::restart::ChildRestartPolicy;
 use ractor::ActorCell;
 
+use super::ChildSet;
 use crate::actor::{Actor, ActorError, ActorLiveness, ActorRunner, RegisterActorCellFn};
 use crate::messages::addr::{ActorMessage, ActorName, Addr, MailboxItem};
 use crate::messages::supervisor::{InjectableFault, SupervisorMsg};
@@ -58,7 +59,7 @@ pub(super) trait ChildLauncher: Send + Sync {
     fn mailbox_len_and_capacity(&self) -> (usize, usize);
     fn pending_calls_by_caller(&self) -> BTreeMap<ActorName, usize>;
     /// Returns the address and child specs of this child, if it is a supervisor.
-    fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])>;
+    fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &ChildSet)>;
 }
 
 /// Start count and running state of a child actor, preserved when its supervisor restarts.
@@ -120,6 +121,11 @@ impl ChildSpec {
         &self.name
     }
 
+    /// Whether `other` is a clone of this spec. A child and its replacement have the same name.
+    pub(super) fn is_same_child(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.tracker, &other.tracker)
+    }
+
     pub(super) fn last_generation(&self) -> u64 {
         self.tracker.generation.load(Ordering::Acquire)
     }
@@ -148,10 +154,9 @@ impl ChildSpec {
     /// Whether `name` is this child, one of its processes, or a descendant.
     pub(super) fn contains_actor(&self, name: &str) -> bool {
         name.split(':').next() == Some(self.name.as_str())
-            || self
-                .launcher
-                .as_supervisor()
-                .is_some_and(|(_, children)| children.iter().any(|c| c.contains_actor(name)))
+            || self.launcher.as_supervisor().is_some_and(|(_, children)| {
+                children.specs().iter().any(|c| c.contains_actor(name))
+            })
     }
 }
 
@@ -228,7 +233,7 @@ where
         self.addr.pending_calls_by_caller()
     }
 
-    fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])> {
+    fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &ChildSet)> {
         None
     }
 }

@@ -18,6 +18,7 @@ pub(super) enum SupervisorInternalEvent {
     BackoffElapsed { child: usize, generation: u64 },
     StopTimeout { child: usize, generation: u64, was_killed: bool },
     Heartbeat,
+    ChildrenChanged,
     Shutdown,
 }
 

@@ -6,7 +6,7 @@ use bizra_domain::restart::ChildState;
 use tracing::{debug, info, warn};
 
 use super::child::ChildCommand;
-use super::{Supervisor, SupervisorRef, SupervisorState};
+use super::{ChildSpec, Supervisor, SupervisorRef, SupervisorState};
 use crate::actor::ChildProcesses;
 use crate::messages::addr::{ActorMessage, Deadline, MailboxItem, QueuedMessage};
 use crate::messages::event::{ActorEvent, ActorLifecycleChange, Event};
@@ -35,8 +35,10 @@ impl Supervisor {
         // Forwarded requests hold their permits until they are answered.
         match message {
             SupervisorMsg::Tree { reply } => {
-                let children: Vec<_> = (0..self.children.len())
-                    .map(|child| (self.child_info(child, state), self.children[child].clone()))
+                let children: Vec<_> = self
+                    .indices_in_start_order(state)
+                    .into_iter()
+                    .map(|child| (self.child_info(child, state), state.children[child].clone()))
                     .collect();
                 bizra_os::task::spawn(async move {
                     let mut tree = Vec::with_capacity(children.len());
@@ -55,11 +57,13 @@ impl Supervisor {
                 if self.exit.is_some() && name == self.name {
                     return reply.send(self.inject_root_fault(fault, myself));
                 }
-                let child = self.children.iter().position(|spec| spec.contains_actor(&name));
+                // From the end, so that the fault hits a replacement and not the child that is draining.
+                let children = self.indices_in_start_order(state).into_iter();
+                let child = children.rev().find(|it| state.children[*it].contains_actor(&name));
                 let Some(child) = child else {
                     return reply.send(Err(InjectFaultError::Unknown(name)));
                 };
-                let spec = &self.children[child];
+                let spec = &state.children[child];
                 if let Some((nested, _)) = spec.launcher.as_supervisor()
                     && spec.name.as_str() != name
                 {
@@ -81,6 +85,12 @@ impl Supervisor {
                 reply.send(self.inject_fault(child, fault, state));
             }
         }
+    }
+
+    /// Returns the index of each child that has not been removed.
+    fn indices_in_start_order(&self, state: &SupervisorState) -> Vec<usize> {
+        let index = |spec: ChildSpec| state.children.iter().position(|it| it.is_same_child(&spec));
+        self.children.specs().into_iter().filter_map(index).collect()
     }
 
     fn inject_root_fault(
@@ -106,7 +116,7 @@ impl Supervisor {
         fault: InjectableFault,
         state: &SupervisorState,
     ) -> Result<(), InjectFaultError> {
-        let name = self.children[child].name.clone();
+        let name = state.children[child].name.clone();
         if let Some(running) = &state.running[child]
             && (running.handle.send_command)(ChildCommand::Fault(fault))
         {
@@ -121,7 +131,7 @@ impl Supervisor {
     }
 
     fn child_info(&self, child: usize, state: &SupervisorState) -> ActorInfo {
-        let spec = &self.children[child];
+        let spec = &state.children[child];
         let (mailbox_len, mailbox_capacity) = spec.launcher.mailbox_len_and_capacity();
         let incarnation = spec.last_generation();
         let has_never_started = incarnation == 0;
@@ -161,11 +171,11 @@ impl Supervisor {
 
     pub(super) fn publish_actor_event(
         &self,
-        child: usize,
+        spec: &ChildSpec,
         generation: u64,
         change: ActorLifecycleChange,
     ) {
-        let name = self.children[child].name.clone();
+        let name = spec.name.clone();
         if change == ActorLifecycleChange::Restarted {
             info!(actor = name.as_str(), incarnation = generation, "actor restarted");
         } else {
@@ -175,8 +185,13 @@ impl Supervisor {
         self.settings.events.publish(Event::Actor(event));
     }
 
-    pub(super) fn publish_failure(&self, child: usize, generation: u64, failure: &ActorFailure) {
-        let name = self.children[child].name.clone();
+    pub(super) fn publish_failure(
+        &self,
+        spec: &ChildSpec,
+        generation: u64,
+        failure: &ActorFailure,
+    ) {
+        let name = spec.name.clone();
         let (change, reason) = (ActorLifecycleChange::Failed, Some(failure.text.clone()));
         let event = ActorEvent { actor: name, change, incarnation: generation, reason };
         self.settings.events.publish_at(failure.at_ms, Event::Actor(event));

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use super::child::{ChildCommand, ChildHandle, ChildLauncher};
 use super::child_cells::ChildCellRegistry;
 use super::{
-    ChildSpec, Supervisor, SupervisorInternalEvent, SupervisorRef, SupervisorSettings, send_to_self,
+    ChildSet, ChildSpec, Supervisor, SupervisorInternalEvent, SupervisorRef, SupervisorSettings,
+    send_to_self,
 };
 use crate::actor::{ActorError, ActorLiveness, RegisterActorCellFn};
 use crate::messages::addr::{ActorName, Addr, MailboxItem};
@@ -118,7 +119,7 @@ pub fn nested_supervisor_spec(
     restart_policy: ChildRestartPolicy,
     stop_grace: Duration,
     settings: SupervisorSettings,
-    children: Vec<ChildSpec>,
+    children: impl Into<ChildSet>,
 ) -> ChildSpec {
     let addr = Addr::new(name, MAILBOX_CAPACITY, settings.metrics.actor_call_meter(name));
     let launcher = NestedSupervisorLauncher { addr, settings, children: children.into() };
@@ -128,7 +129,7 @@ pub fn nested_supervisor_spec(
 struct NestedSupervisorLauncher {
     addr: Addr<SupervisorMsg>,
     settings: SupervisorSettings,
-    children: Arc<[ChildSpec]>,
+    children: ChildSet,
 }
 
 impl ChildLauncher for NestedSupervisorLauncher {
@@ -190,7 +191,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
 
     fn detach_exited_instance(&self, generation: u64, is_final_exit: bool) {
         self.addr.detach_exited_instance(generation, is_final_exit);
-        for spec in self.children.iter() {
+        for spec in self.children.specs() {
             spec.on_supervisor_exit(is_final_exit);
         }
     }
@@ -203,7 +204,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
         self.addr.pending_calls_by_caller()
     }
 
-    fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])> {
+    fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &ChildSet)> {
         Some((&self.addr, &self.children))
     }
 }

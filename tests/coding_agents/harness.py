@@ -18,6 +18,9 @@ import zlib
 PROGRAMS = pathlib.Path(os.environ["BIZRA_TEST_PROGRAMS"])
 MODEL = "scripted"
 
+# A step at which the model fails, until a request in Anthropic's API takes over.
+OUTAGE = {"outage": True}
+
 # Phrases with which Claude Code and Codex request the summary that replaces their history.
 SUMMARY_REQUESTS = ("detailed summary of", "CHECKPOINT COMPACTION")
 
@@ -49,6 +52,10 @@ class Model(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        if self.path.endswith("/messages"):
+            return self.reply_with_message(body)
+        if self.server.steps[:1] == [OUTAGE]:
+            return self.reply(503, {"error": {"message": "the model has crashed"}})
         if not self.path.endswith("/chat/completions"):
             return self.reply(404, {})
         if any(message["role"] == "system" for message in body["messages"][1:]):
@@ -70,12 +77,37 @@ class Model(http.server.BaseHTTPRequestHandler):
         self.send({"reasoning_content": f"Thought {len(self.server.requests)}."})
         time.sleep(step.get("silent_seconds", 0))
         self.send({"content": step.get("text", "")})
+        if step.get("breaks_off"):
+            return
         for index, (name, arguments) in enumerate(step.get("calls", [])):
             placeholder = re.search(r"BZR_SECRET_\w{16}|$", json.dumps(body["messages"]))[0]
             function = {"name": name, "arguments": json.dumps(arguments).replace("@placeholder", placeholder)}
             self.send({"tool_calls": [{"index": index, "id": f"call_{len(self.server.requests)}_{index}", "function": function}]})
         self.send({}, "stop", {"prompt_tokens": tokens, "completion_tokens": 20})
         self.wfile.write(b"data: [DONE]\n\n")
+
+    def reply_with_message(self, body):
+        """Answers in Anthropic's API, which accepts only its own signatures, and a result for each call."""
+        blocks = [it for message in body["messages"] if isinstance(message["content"], list) for it in message["content"]]
+        ids = lambda kind, key: [it[key] for it in blocks if it["type"] == kind]
+        if any("thinking" in it["type"] for it in blocks) or ids("tool_use", "id") != ids("tool_result", "tool_use_id"):
+            return self.reply(400, {"error": {"type": "invalid_request_error", "message": "invalid signature or tool result"}})
+        self.server.steps = [it for it in self.server.steps if it is not OUTAGE]
+        self.server.messages_requests.append(body)
+        step, number = self.server.steps.pop(0), len(self.server.messages_requests)
+        calls = [{"type": "tool_use", "id": f"toolu_{number}", "name": name, "input": it} for name, it in step.get("calls", [])]
+        events = [{"type": "message_start", "message": {"role": "assistant", "content": [], "usage": {"input_tokens": 9, "output_tokens": 1}}}]
+        for index, block in enumerate(calls or [{"type": "text", "text": step["text"]}]):
+            delta = {"type": "input_json_delta", "partial_json": json.dumps(block["input"])} if calls else {**block, "type": "text_delta"}
+            events += [
+                {"type": "content_block_start", "index": index, "content_block": block | ({"input": {}} if calls else {"text": ""})},
+                {"type": "content_block_delta", "index": index, "delta": delta},
+                {"type": "content_block_stop", "index": index},
+            ]
+        events += [{"type": "message_delta", "delta": {"stop_reason": "tool_use" if calls else "end_turn"}, "usage": {"output_tokens": 9}}]
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write("".join(f"event: {it['type']}\ndata: {json.dumps(it)}\n\n" for it in [*events, {"type": "message_stop"}]).encode())
 
     def send(self, delta, finish_reason=None, usage=None):
         chunk = {"choices": [{"delta": delta, "finish_reason": finish_reason}], "usage": usage}
@@ -92,14 +124,15 @@ class Workspace(contextlib.ExitStack):
         for folder in self.home / ".codex", self.repo, self.data:
             folder.mkdir(mode=0o700, parents=True)
         self.model = self.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Model))
-        vars(self.model).update(steps=[], requests=[], tokens_max=0, context=context, has_vision=has_vision)
+        vars(self.model).update(steps=[], requests=[], messages_requests=[], tokens_max=0, context=context, has_vision=has_vision)
         threading.Thread(target=self.model.serve_forever, daemon=True).start()
         self.callback(self.model.shutdown)
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.url = f"http://127.0.0.1:{(port := free.getsockname()[1])}"
         (self.data / "node.toml").write_text(
             f'[http]\nport = {port}\ndrain_seconds = 0\n[inference.ollama]\nurl = ""\n'
-            f'[[inference.openai]]\nname = "script"\nurl = "http://127.0.0.1:{self.model.server_port}"\n{settings}\n'
+            f'[[inference.openai]]\nname = "script"\nurl = "http://127.0.0.1:{self.model.server_port}"\n'
+            + settings.replace("@port", str(self.model.server_port))
         )
         command = [PROGRAMS / "bizra-api", "--data-dir", self.data, "--log-format", "json"]
         node = subprocess.Popen(command, env={}, stderr=self.enter_context((self.root / "log").open("w")))

@@ -1,12 +1,13 @@
 """Real coding agents against a node. `Short` is part of `cargo xtask test`; `cargo xtask test-long coding_agents` runs all."""
 
+import itertools
 import json
 import pathlib
 import shutil
 import sys
 import unittest
 
-from harness import MODEL, Workspace, png
+from harness import MODEL, OUTAGE, Workspace, png
 
 HERE = pathlib.Path(__file__).resolve().parent
 IDLE_SECONDS = 5
@@ -62,11 +63,11 @@ class Codex:
         return [word for it in settings for word in ("-c", it)] + ["exec", *["resume", "--last"] * resume, "Go on."]
 
 
-def launch(agent, steps, resume=False, **variables):
+def launch(agent, steps, resume=False, options=("--model", MODEL), **variables):
     """Runs the agent until the model has taken all `steps`, each a list of tool calls or a dict for `Model`."""
     workspace = agent.workspace
     workspace.model.steps = [it if isinstance(it, dict) else {"calls": it} for it in steps] + [{"text": "Finished."}]
-    command = ["bizra", "--url", workspace.url, "launch", agent.name, "--model", MODEL, "--", *agent.arguments(resume)]
+    command = ["bizra", "--url", workspace.url, "launch", agent.name, *options, "--", *agent.arguments(resume)]
     output = workspace.run(*command, **variables)
     assert "Finished." in output and not workspace.model.steps, output[-3000:]
 
@@ -104,6 +105,24 @@ class Short(Case):
 
     def test_codex(self):
         self.edit_with_a_key(Codex)
+
+    def test_a_task_finishes_on_another_api_when_its_model_fails(self):
+        cloud = '[[inference.anthropic]]\nname = "cloud"\nurl = "http://127.0.0.1:@port"\nexternal = true\n'
+        settings = f'{cloud}[inference.aliases]\ncoder = ["{MODEL}", "cloud/big"]\n'
+        for agent_class, failure in itertools.product([Claude, Codex], [[], [{"text": "I will now ", "breaks_off": True}]]):
+            with self.subTest(agent=agent_class.name, failure=failure):
+                agent = agent_class(workspace := self.workspace(settings=settings))
+                (workspace.repo / "a.txt").write_text("old\n")
+                read, edit = agent.edit("a.txt", "old", "new")
+                launch(agent, [read, *failure, OUTAGE, edit, [agent.shell("true")]], options=("--model", "coder"))
+                self.assertEqual((workspace.repo / "a.txt").read_text(), "new\n")
+                self.assertEqual(len(workspace.model.messages_requests), 3)
+
+    def test_a_subagent_runs_on_the_small_model(self):
+        agent = Claude(workspace := self.workspace(settings='models = ["scripted", "small"]'))
+        task = "Agent", {"description": "Look", "prompt": "Look around.", "subagent_type": "general-purpose", "run_in_background": False}
+        launch(agent, [[task], {"text": "Nothing here."}], options=("--model", MODEL, "--small-model", "small"))
+        self.assertEqual([it["model"] for it in workspace.model.requests], [MODEL, "small", MODEL])
 
 
 class Long(Case):

@@ -59,7 +59,8 @@ EOF
     chmod +x ~/bin/claude
     install_model qwen3.5:9b
     ;;
-  keep-secrets/*)
+  keep-secrets/* | add-a-cloud-provider/*)
+    [ "$1" = keep-secrets ] || install_model qwen3.5:9b
     # The provider is a second node.
     BIZRA_DATA_DIR=~/provider install_model claude-sonnet-4-5 &&
       BIZRA_DATA_DIR=~/provider start_node --port "$OTHER_PORT" &&

@@ -256,14 +256,14 @@ fn invalid_configuration_exits_with_2_and_names_its_source() {
     for (text, fragments) in [
         (
             "[supervisor.actors.nobody]\nmax_restarts = 1\n",
-            ["node.toml: supervisor.actors.nobody: ", "identity"],
+            ["node.toml:1: supervisor.actors.nobody: ", "identity"],
         ),
         (
             "[gates]\nconstitution = \"/nonexistent.toml\"\n",
-            ["node.toml: gates.constitution: ", "/nonexistent.toml"],
+            ["node.toml:2: gates.constitution: ", "/nonexistent.toml"],
         ),
-        (&invalid, ["node.toml: gates.constitution: ", "empty.toml"]),
-        ("[log]\nfilter = \"a=b=c\"\n", ["node.toml: log.filter: ", "a=b=c"]),
+        (&invalid, ["node.toml:2: gates.constitution: ", "empty.toml"]),
+        ("[log]\nfilter = \"a=b=c\"\n", ["node.toml:2: log.filter: ", "a=b=c"]),
     ] {
         std::fs::write(&file, text).unwrap();
         let args = ["--config", file.to_str().unwrap(), "--port", "0"];

@@ -308,7 +308,7 @@ fn a_bad_file_is_refused_with_its_path_its_line_and_its_key() {
         ("[http]\nport = 70000\n", &["DIR/node.toml:2: http.port: ", "70000"]),
         ("http = 3\n", &["DIR/node.toml:1: http: "]),
         ("[supervisor.actors.x]\ny = 1\n", &["supervisor.actors.x.y: unknown field"]),
-        ("[http]\nidle_seconds = 0\n", &["DIR/node.toml: http.idle_seconds: is 0"]),
+        ("[http]\nidle_seconds = 0\n", &["DIR/node.toml:2: http.idle_seconds: is 0"]),
         (
             "[supervisor.actors]\na-b = {}\na_b = {}\n",
             &["supervisor.actors.a-b", "the same actor as \"a_b\""],
@@ -352,7 +352,7 @@ fn model_servers_are_parsed_and_each_invalid_value_is_located() {
         |text: &str| load_text(&format!("[[inference.openai]]\nname = \"a\"\n{text}"));
     let url = "url = \"http://a:1\"\n";
     for (text, parts) in [
-        ("", &["DIR/node.toml: inference.openai[0].url: \"\""][..]),
+        ("", &["DIR/node.toml:1: inference.openai[0].url: \"\""][..]),
         ("url = \"http://u:p@a\"", &["inference.openai[0].url"]),
         ("url = \"http://a:1\"\nproxy = \"box\"", &["[0].proxy", "\"box\""]),
         ("url = \"http://a:1\"\nca_file = \"c\"", &["[0].ca_file", "without TLS"]),

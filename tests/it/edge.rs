@@ -42,6 +42,7 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         extra: Default::default(),
         may_omit_images: false,
         never_external: false,
+        caller_key: None,
         is_outbound: false,
         original: None,
         is_max_tokens_implicit: false,

@@ -16,7 +16,11 @@ fn assert_succeeds(command: &mut Command) {
 
 /// Creates the command `python -m ARGUMENTS` in `dir`, in the environment that has both of our packages.
 fn python_module(dir: &str, arguments: &[&str]) -> Command {
-    let mut python = Command::new(tools::path("python/bin/python"));
+    python_module_in("python", dir, arguments)
+}
+
+fn python_module_in(environment: &str, dir: &str, arguments: &[&str]) -> Command {
+    let mut python = Command::new(tools::path(&format!("{environment}/bin/python")));
     python.args(["-W", "error", "-m"]).args(arguments).current_dir(dir);
     python.env("BIZRA_TEST_PROGRAMS", Path::new(BIZRA.as_str()).with_file_name(""));
     python.env("BIZRA_API_BIN", env!("CARGO_BIN_EXE_bizra-api"));
@@ -94,10 +98,24 @@ fn coding_agents_finish_long_tasks() {
     coding_agents("Long", &["aider/bin", "ollama/bin"]);
 }
 
+/// Like [`system_tests`], in the environment that has the packages of others.
+fn tests_with_clients(dir: &str) -> Command {
+    let arguments = ["pytest", "-p", "no:cacheprovider", "-W", "default", "--quiet"];
+    let mut pytest = python_module_in("clients", dir, &arguments);
+    pytest.env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1");
+    pytest
+}
+
 #[test]
 fn recorded_provider_traffic_passes_unchanged() {
-    let mut pytest = system_tests("tests/providers", "");
-    assert_succeeds(pytest.arg("--quiet").env("BIZRA_TEST_CASSETTES", tools::path("cassettes")));
+    assert_succeeds(
+        tests_with_clients("tests/providers").env("BIZRA_TEST_CASSETTES", tools::path("cassettes")),
+    );
+}
+
+#[test]
+fn providers_fallback_chains_budgets_and_reloads_work() {
+    assert_succeeds(tests_with_clients("tests/cloud").env("BIZRA_TEST_BROWSER", tools::browser()));
 }
 
 #[test]

@@ -1,10 +1,13 @@
-"""Replays recorded exchanges with real providers through a node, and compares both directions with the recording.
+"""Replays recorded exchanges with real providers through a node, and compares both directions with the recording,
+and the cost with that of the Python package genai-prices.
 
 The recordings are the VCR cassettes in the source distributions of pydantic-ai, langchain-openai and
 langchain-anthropic. `cargo xtask test` downloads them.
 """
 
 import contextlib
+import dataclasses
+import decimal
 import gzip
 import http.client
 import http.server
@@ -16,21 +19,23 @@ import socket
 import subprocess
 import threading
 import time
-from dataclasses import dataclass
 
+import genai_prices.data
 import pytest
 import yaml
 
+BIZRA = pathlib.Path(os.environ["BIZRA_API_BIN"]).with_name("bizra")
 ENDPOINT = re.compile(r"https://[^?]*/(chat/completions|responses|messages)(\?.*)?$")
 
 
-@dataclass
+@dataclasses.dataclass
 class Exchange:
     name: str
     path: str
     request: dict
     status: int
     body: str
+    provider: str
 
 
 def body_of(side):
@@ -57,9 +62,16 @@ def read_exchanges(directory):
                 path = path_of(file, request["uri"], sent)
                 # One recording is of a web server that is no provider.
                 if path and "model" in sent and (body.lstrip().startswith("{") or events_of(body)) and "invalid_response" not in file.name:
-                    # One name must not stand for models of two backends.
-                    sent["model"] = ("anthropic/" if path == "messages" else "openai/") + sent["model"]
-                    yield Exchange(f"{file.name}#{number}", path, sent, response["status"]["code"], body)
+                    name = provider_of(request["uri"], path)
+                    yield Exchange(f"{file.name}#{number}", path, sent, response["status"]["code"], body, name)
+
+
+def provider_of(uri, path):
+    """Returns the name of the stand-in, by which the node also finds its prices."""
+    known = [it.id for it in genai_prices.data.providers if re.match(it.api_pattern, uri)]
+    if path == "messages":
+        return "anthropic" if known == ["anthropic"] or "REDACTED" in uri else "other-messages"
+    return "openai" if "REDACTED" in uri else known[0] if known and "_" not in known[0] else "other"
 
 
 def path_of(file, uri, request):
@@ -141,6 +153,47 @@ def error_of(body):
     return last.get("error") or last.get("response", {}).get("error") or ("message" in last and "content" not in last and last)
 
 
+def final_response(exchange):
+    """Returns the response, or what the events of a stream say about it in the end."""
+    if exchange.body.lstrip().startswith("{"):
+        return json.loads(exchange.body)
+    whole = {"usage": {}}
+    for event in events_of(exchange.body):
+        part = event.get("response") or event.get("message") or event.get("x_groq") or event
+        usage = {key: it for key, it in (part.get("usage") or {}).items() if it is not None}
+        whole |= {key: it for key, it in part.items() if it} | {"usage": whole["usage"] | usage}
+    return whole
+
+
+def reference_cost(exchange):
+    """Returns the cost in US dollars according to genai-prices, or None if that does not know it."""
+    response = {"model": exchange.request["model"]} | final_response(exchange)
+    counts = response.get("usage") or {}
+    # Its extractors miss three charges; see findings/genai-prices-missed-charges.sh.
+    for key in ("input_tokens", "output_tokens") * bool(counts.get("iterations")):
+        counts[key] = sum(it[key] for it in counts["iterations"])
+    if exchange.path == "chat/completions" and counts:
+        counts["completion_tokens"] = max(counts["completion_tokens"], counts["total_tokens"] - counts["prompt_tokens"])
+    searches = sum(it["type"] == "web_search_call" for it in response.get("output", []))
+    for flavor in {"chat/completions": "chat", "responses": "responses", "messages": "default"}[exchange.path], "default":
+        with contextlib.suppress(LookupError, ValueError):
+            usage = genai_prices.extract_usage(response, provider_id=exchange.provider, api_flavor=flavor).usage
+            usage += genai_prices.Usage(web_searches=searches)
+            context = {"service_tier": response.get("service_tier") or "default"}
+            # Models whose price is missing cost 0 there.
+            return float(genai_prices.calc_price(usage, response["model"], provider_id=exchange.provider, price_context=context).total_price) or None
+
+
+def as_json(value):
+    """Returns a part of the package's price table in the format in which its makers publish it."""
+    if isinstance(value, genai_prices.types.ModelPrice):
+        return {key: it for key, it in vars(value).items() if it is not None}
+    if dataclasses.is_dataclass(value):
+        fields = [it.name for it in dataclasses.fields(value) if it.name != "extractors"]
+        return {key.rstrip("_"): getattr(value, key) for key in fields if getattr(value, key) is not None}
+    return float(value) if isinstance(value, decimal.Decimal) else value.isoformat()
+
+
 class Provider(http.server.BaseHTTPRequestHandler):
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
@@ -155,8 +208,7 @@ class Provider(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body.encode())
 
     def do_GET(self):
-        names = [it for it in self.server.models if it.startswith(self.path.split("/")[1])]
-        self.reply(200, json.dumps({"data": [{"id": it} for it in names]}))
+        self.reply(200, json.dumps({"data": []}))
 
     def do_POST(self):
         self.server.received.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
@@ -171,7 +223,7 @@ def send(port, path, body=None):
 
 
 def is_valid(response):
-    verify = [pathlib.Path(os.environ["BIZRA_API_BIN"]).with_name("bizra"), "envelope", "verify", "-"]
+    verify = [BIZRA, "envelope", "verify", "-"]
     return subprocess.run(verify, input=json.dumps(response).encode(), stdout=subprocess.DEVNULL).returncode == 0
 
 
@@ -182,7 +234,6 @@ FIRST_OF_EACH_KIND = list({(it.path, bool(it.request.get("stream"))): it for it 
 @pytest.fixture(scope="module")
 def provider():
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
-        server.models = sorted({it.request["model"] for it in EXCHANGES})
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.shutdown()
@@ -194,17 +245,20 @@ def port(provider, tmp_path_factory):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     config = f'[http]\nport = {port}\n[inference]\nmax_tokens_max = 32768\n[inference.ollama]\nurl = ""\n'
-    for kind in "openai", "anthropic":
-        url = f"http://127.0.0.1:{provider.server_port}/{kind}/v1"
-        config += f'[[inference.{kind}]]\nname = "replay"\nurl = "{url}"\nexternal = true\nprobe_timeout_ms = 20000\n'
+    for name, kind in {it.provider: "anthropic" if it.path == "messages" else "openai" for it in EXCHANGES}.items():
+        url = f"http://127.0.0.1:{provider.server_port}/{name}/v1"
+        config += f'[[inference.{kind}]]\nname = "{name}"\nurl = "{url}"\nexternal = true\nprobe_timeout_ms = 20000\n'
     (data / "node.toml").write_text(config)
+    # The crate's table is older than the package's.
+    (data / "table.json").write_text(json.dumps(genai_prices.data.providers, default=as_json))
+    subprocess.run([BIZRA, "--data-dir", data, "providers", "update-prices", "--from", data / "table.json"], env={}, check=True)
     with (data / "log").open("w") as log:
         node = subprocess.Popen([os.environ["BIZRA_API_BIN"], "--data-dir", data], env={}, stderr=log)
     try:
         for _ in range(1200):
             assert node.poll() is None, (data / "log").read_text()
-            with contextlib.suppress(OSError, KeyError):
-                if set(provider.models) <= {it["id"] for it in json.loads(send(port, "models")[1])["data"]}:
+            with contextlib.suppress(OSError):
+                if send(port, "models")[0] == 200:
                     break
             time.sleep(0.05)
         yield port
@@ -215,12 +269,13 @@ def port(provider, tmp_path_factory):
 
 def test_the_recordings_are_there():
     assert len(EXCHANGES) > 500
+    assert sum(reference_cost(it) is not None for it in EXCHANGES if not error_of(it.body)) > 500
 
 
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=lambda it: it.name)
 def test_both_directions_are_as_recorded(exchange, provider, port):
     provider.exchange, provider.received = exchange, []
-    status, body = send(port, exchange.path, exchange.request)
+    status, body = send(port, exchange.path, exchange.request | {"model": f"{exchange.provider}/{exchange.request['model']}"})
     expected = dict(exchange.request)
     # The two edits that metering needs.
     if exchange.path == "chat/completions" and expected.get("stream"):
@@ -234,6 +289,8 @@ def test_both_directions_are_as_recorded(exchange, provider, port):
         holders = [it.get("response", it) for it in events_of(body)] if exchange.request.get("stream") else [json.loads(body)]
         (proven,) = [it for it in holders if "bizra" in it]
         assert is_valid(proven), proven
+        if (usd := reference_cost(exchange)) is not None:
+            assert proven["bizra"]["cost"]["nanousd"] / 1e9 == pytest.approx(usd, abs=1e-6), proven["bizra"]["cost"]
         if exchange in FIRST_OF_EACH_KIND:
             assert is_valid({**proven, "added_by_an_sdk": None})
             assert not is_valid({**proven, "model": "another"})

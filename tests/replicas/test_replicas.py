@@ -79,6 +79,27 @@ class Keys(ServiceTest):
         eventually(lambda: c.request("/api/v1/key", secret)[1]["tokens_today"] == ANSWER_TOKENS)
         self.assertEqual(spend_all(c, secret), (0, "KEY_RATE_LIMITED"))
 
+    def test_budgets_in_money_count_all_replicas(self):
+        # An answer costs a cent. The node can afford 30, and alice 12.
+        cloud = {
+            "INFERENCE__OPENAI": f'[{{ name = "cloud", url = "http://127.0.0.1:{self.service.engine.port}", external = true }}]',
+            "INFERENCE__PRICES": "{ m = { input = 0, output = 1000 } }",
+            "INFERENCE__BUDGET": "{ usd_per_month = 0.3 }",
+        }
+        replicas = self.service.replicas(3, **cloud)
+        alice, bob = self.shared_key(replicas, "alice", usd_per_day=0.12), self.shared_key(replicas, "bob")
+        body = {"model": "m", "messages": [{"role": "user", "content": "Hello."}], "max_tokens": 10}
+
+        def spend(replica, secret):
+            return sum(replica.request("/v1/chat/completions", secret, body)[0] == 200 for _ in range(35))
+
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            by_alice, by_bob = (sum(pool.map(spend, replicas, [it] * 3)) for it in (alice, bob))
+        self.assertIn(by_alice, range(12, 12 + 3))
+        self.assertIn(by_alice + by_bob, range(30, 30 + 3))
+        cost = lambda: sum(it.get("cost_nanousd", 0) for it in replicas[0].owner("/usage")["usage"])
+        eventually(lambda: cost() == (by_alice + by_bob) * 10_000_000)
+
     def test_a_lease_returns_after_a_stop_and_is_settled_after_a_crash(self):
         a, b, c = replicas = self.service.replicas(3)
         secret = self.shared_key(replicas, "alice", tokens_per_day=60 * ANSWER_TOKENS)

@@ -105,7 +105,15 @@ def test_unknown_model_and_early_timeout_raise(node):
 
 def test_timeout_returns_partial_text(node):
     full = node.inference.generate(**LONG)
-    partial = node.inference.generate(**LONG, timeout=full.duration_ms / 3000)
+    # The load of the machine can change between two answers, so search for a timeout within the answer.
+    timeout = full.duration_ms / 3000
+    for _ in range(20):
+        try:
+            if (partial := node.inference.generate(**LONG, timeout=timeout)).text != full.text:
+                break
+            timeout /= 2
+        except bizra.Timeout:
+            timeout *= 1.5
     assert partial.text and full.text.startswith(partial.text) and partial.text != full.text
     assert partial.finish_reason == "timeout" and partial.envelope.verify()
 

@@ -158,6 +158,8 @@ pub enum InferenceEvent<S = String> {
         /// Name of the backend.
         backend: String,
     },
+    /// A budget in money is spent to 80 %.
+    BudgetNearlySpent(bizra_domain::ledger::BudgetStatus),
     /// The request failed.
     Failed {
         /// Request id.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::MODEL_CHARS_MAX;
-use bizra_proof::answer::BackendAttemptSummary;
+use bizra_proof::answer::{AnswerCost, BackendAttemptSummary, ModelFallback};
 use bizra_proof::json::JsonText;
 use bizra_proof::question::Salt;
 use serde::{Deserialize, Serialize};
@@ -98,6 +98,13 @@ pub struct GeneratedAnswer {
     pub degraded: bool,
     /// The backends that were tried, in order.
     pub attempts: Vec<BackendAttemptSummary>,
+    /// Models of the requested alias that were passed over, in order; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub fallbacks: Vec<ModelFallback>,
+    /// What a cloud provider charges for the answer; absent for other backends, and if the price is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cost: Option<AnswerCost>,
     /// Number of prompt tokens.
     pub prompt_tokens: usize,
     /// Number of generated tokens.
@@ -153,6 +160,7 @@ pub struct DiscoveredModelList {
     "name": "bizra-demo",
     "tier": "Edge",
     "backend": "edge",
+    "external": false,
     "parameters": 2_400_000,
     "quantization": "Q8_0",
     "context_length": 512,
@@ -176,8 +184,12 @@ pub struct DiscoveredModel {
     /// cloud provider).
     #[schema(value_type = TierName)]
     pub tier: String,
-    /// Name of the backend that serves the model.
+    /// Name of the backend that serves the model; `alias` for a fallback chain.
     pub backend: String,
+    /// Whether requests for it can leave the owner's network, as for a cloud provider.
+    #[serde(default)]
+    #[schema(required)]
+    pub external: bool,
     /// Parameter count.
     #[schema(required)]
     pub parameters: Option<u64>,
@@ -234,6 +246,7 @@ impl From<ModelInfo> for DiscoveredModel {
             name: model.name,
             tier: model.tier.as_str().to_owned(),
             backend: model.backend,
+            external: model.is_external,
             parameters: model.parameters,
             quantization: model.quantization,
             context_length: model.context_length,

@@ -1,7 +1,7 @@
 //! Accounts, API keys and usage: `/api/v1/keys`, `/api/v1/session`, `/api/v1/sign-in`, `/api/v1/usage` and
 //! `/api/v1/pool/balance`.
 
-use bizra_domain::ledger::{ApiKeyLimits, UsageCounters, UsageReceipt};
+use bizra_domain::ledger::{ApiKeyLimits, BudgetStatus, UsageCounters, UsageReceipt};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -147,6 +147,9 @@ pub struct UsageReport {
     /// Totals of each day that has usage, newest first.
     #[serde(default)]
     pub daily: Vec<DailyUsage>,
+    /// Budgets in money, with their use in the current day or month.
+    #[serde(default)]
+    pub budgets: Vec<BudgetStatus>,
     /// True if the usage ledger's debits and credits sum to zero. False indicates a damaged database.
     pub balanced: bool,
 }
@@ -159,6 +162,9 @@ pub struct KeyUsageReport {
     pub usage: Vec<UsageReportRow>,
     /// Totals of each day that has usage, newest first.
     pub daily: Vec<DailyUsage>,
+    /// Budgets in money, with their use in the current day or month.
+    #[serde(default)]
+    pub budgets: Vec<BudgetStatus>,
 }
 
 /// Usage on one UTC day.
@@ -178,7 +184,7 @@ pub struct UsageReportRow {
     /// Account: `owner` for requests without a key, `key:NAME`, `key:NAME/LABEL` for a further key of that
     /// account, `agent:NAME`, or `member:` followed by a federation member.
     pub account: String,
-    /// Machine that served the requests: `local`, or `member:` followed by a federation member.
+    /// Machine that served the requests: `local`, `provider:NAME`, or `member:` followed by a federation member.
     pub machine: String,
     /// The model that answered.
     pub model: String,

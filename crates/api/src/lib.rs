@@ -22,6 +22,7 @@ pub mod actors;
 pub mod agents;
 pub mod backends;
 pub mod chain;
+pub mod config;
 pub mod constitution;
 pub mod conversations;
 pub mod envelope;

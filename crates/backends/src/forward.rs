@@ -241,6 +241,7 @@ impl ProviderStream {
             prompt_tokens: count(summary.input_tokens),
             cached_tokens: count(summary.cached_tokens),
             completion_tokens: count(summary.output_tokens),
+            usage_details: summary.usage_details,
             stop_sequence: summary.stop_sequence,
             model: summary.model,
             reasoning_items: summary.reasoning_items,

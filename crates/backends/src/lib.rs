@@ -50,4 +50,6 @@ pub mod model_server;
 pub mod models;
 pub mod ollama;
 pub mod openai;
+pub mod prices;
+pub mod providers;
 pub mod upstream;

@@ -14,6 +14,7 @@ use crate::upstream::{ConnectOptions, ServerModelInfo, ServerTimeouts};
 use crate::{anthropic, ollama, openai};
 
 pub mod balancer;
+pub mod catalog;
 pub mod configured;
 
 /// API that a model server implements.

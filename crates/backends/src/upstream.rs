@@ -11,6 +11,7 @@ use bizra_config::secrets::{redact_message, redact_value};
 use bizra_domain::inference::ModelMemoryFootprint;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::egress::CallerKey;
 use bizra_domain::inference::fairness::FairQueueClient;
 use bizra_proof::json::to_compact_bytes;
 use bizra_protocol::error::ProviderError;
@@ -21,8 +22,10 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
+use crate::model_server::ServerKind;
+
 /// Maximum models read from a server's list. Servers list their newest models first.
-pub(super) const MODELS_MAX: usize = 256;
+pub(super) const MODELS_MAX: usize = 4096;
 
 /// Maximum length of a model name in characters, the same as in a request.
 pub(super) const NAME_CHARS_MAX: usize = 256;
@@ -98,8 +101,11 @@ pub struct ConnectOptions {
     pub api_key: Option<Arc<str>>,
     /// PEM file of CA certificates to trust instead of the system's roots.
     pub ca_file: Option<PathBuf>,
-    /// Proxy URL. Proxy environment variables are ignored, so that prompts go only where the operator configured.
+    /// Proxy URL.
     pub proxy: Option<String>,
+    /// Whether `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply without a `proxy`. Never for the owner's own servers,
+    /// whose prompts must not leave the network because of a variable that was meant for downloads.
+    pub uses_proxy_variables: bool,
     /// Whether the server closes keep-alive connections. If so, each request uses a new connection.
     pub closes_connections: bool,
     /// Extra request headers. Outside [`with_client_headers`], the fairness id is `node` and the priority is 1.
@@ -170,7 +176,7 @@ pub fn enabled_request_kinds(flags: &[(InferenceRequestKind, bool)]) -> Vec<Infe
         .collect()
 }
 
-/// Builds an HTTP client that follows no redirects and uses only the configured proxy.
+/// Builds an HTTP client that follows no redirects.
 pub fn build_http_client(
     timeouts: ServerTimeouts,
     options: &ConnectOptions,
@@ -201,6 +207,7 @@ pub fn build_http_client(
         Some(proxy) => {
             builder.proxy(Proxy::all(proxy).map_err(|error| to_error(root_cause_message(&error)))?)
         }
+        None if options.uses_proxy_variables => builder,
         None => builder.no_proxy(),
     };
     builder.build().map_err(|error| to_error(root_cause_message(&error)))
@@ -330,6 +337,32 @@ tokio::task_local! {
     static EXCHANGE: RefCell<Exchange>;
     /// Headers for the requests that are posted within [`with_client_headers`].
     static CLIENT_HEADERS: HeaderMap;
+    /// The key with which requests are posted within [`with_caller_key`], and the header that carries it.
+    static CALLER_KEY: Option<(HeaderName, CallerKey)>;
+}
+
+/// Runs `work`, whose POST requests to a server of this `kind` carry `key`. The key is masked in their errors.
+pub fn with_caller_key<F: Future>(
+    kind: ServerKind,
+    key: Option<CallerKey>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    let header = if kind == ServerKind::Anthropic {
+        HeaderName::from_static("x-api-key")
+    } else {
+        AUTHORIZATION
+    };
+    CALLER_KEY.scope(key.map(|key| (header, key)), work)
+}
+
+fn caller_key() -> Option<(HeaderName, CallerKey)> {
+    CALLER_KEY.try_with(Clone::clone).ok().flatten()
+}
+
+/// Masks the secrets of the configuration, and the caller's key.
+fn redact_secrets(text: &str) -> String {
+    let text = redact_message(text);
+    caller_key().map_or_else(|| text.clone(), |(_, key)| text.replace(key.reveal(), "***"))
 }
 
 /// Runs `work`, whose POST requests get `headers` with the fairness id and priority of `flow`.
@@ -381,10 +414,11 @@ pub(super) fn record_provider_error(mut error: ProviderError) -> ServerError {
     let _ = EXCHANGE.try_with(|exchange| {
         let mut fields = Value::Object(std::mem::take(&mut error.fields));
         bizra_protocol::strings::edit_json_strings(None, &mut fields, &mut |_, text| {
-            *text = redact_message(text);
+            *text = redact_secrets(text);
         });
         error.fields = serde_json::from_value(fields).unwrap_or_default();
         error.message = sanitize(&error.message, PROVIDER_ERROR_CHARS_MAX);
+        error.has_callers_key = caller_key().is_some();
         exchange.borrow_mut().error = Some(error);
     });
     class
@@ -420,7 +454,14 @@ pub(super) fn build_json_post(
             error: None,
         })
     });
-    let headers = CLIENT_HEADERS.try_with(HeaderMap::clone).unwrap_or_default();
+    let mut headers = CLIENT_HEADERS.try_with(HeaderMap::clone).unwrap_or_default();
+    if let Some((name, key)) = caller_key()
+        && let scheme = if name == AUTHORIZATION { "Bearer " } else { "" }
+        && let Ok(mut value) = HeaderValue::try_from([scheme, key.reveal()].concat())
+    {
+        value.set_sensitive(true);
+        headers.insert(name, value);
+    }
     client
         .post(url)
         .headers(headers)
@@ -461,6 +502,8 @@ fn parse_context_overflow(error_body: &Value) -> Option<(usize, usize)> {
 
 /// Extracts the error message from a JSON response, in any of the formats that servers use.
 pub(super) fn extract_error_message(object: &Value) -> Option<String> {
+    // Gemini wraps its errors in an array.
+    let object = object.get(0).unwrap_or(object);
     let message_of = |value: &Value| match value {
         Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),
         Value::Object(object) => {
@@ -513,7 +556,7 @@ pub fn sanitize_message(text: &str) -> String {
 }
 
 fn sanitize(text: &str, chars_max: usize) -> String {
-    let text = redact_message(text);
+    let text = redact_secrets(text);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(chars_max).collect()
 }
 

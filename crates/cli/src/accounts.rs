@@ -97,7 +97,7 @@ async fn export(name: &str, client: &NodeClient, out: &mut dyn Write) -> Result<
         progress.record(chunk);
         out.write_all(chunk)
     };
-    client.download(&["accounts", name, "export"], write).await?;
+    client.download(&["accounts", name, "export"], &[], write).await?;
     out.flush()?;
     progress.records_if_complete().ok_or_else(|| {
         client.protocol_error("the export is incomplete; run the command again".to_owned())

@@ -24,6 +24,7 @@ use crate::manual::{CompletionsArgs, ManArgs};
 use crate::models::{ModelsArgs, PullArgs};
 use crate::patterns::PatternsCommand;
 use crate::preferences::PreferencesCommand;
+use crate::providers::ProvidersCommand;
 use crate::run::RunArgs;
 
 const EXAMPLES: &str = "\
@@ -86,6 +87,7 @@ pub(super) struct CommonArgs {
 }
 
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "one value exists per run")]
 pub(super) enum Command {
     /// Start a node (the server) in the foreground
     #[command(alias = "start")]
@@ -131,6 +133,13 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<KeysCommand>,
     },
+    /// Add, test and remove cloud providers; lists them by default
+    Providers {
+        #[command(subcommand)]
+        command: Option<ProvidersCommand>,
+    },
+    /// Apply changes in node.toml to the running node, without interrupting requests
+    Reload,
     /// Export a person's data, or remove the account with all its data
     #[command(subcommand)]
     Accounts(AccountsCommand),
@@ -142,11 +151,14 @@ pub(super) enum Command {
     Log(TransparencyLogCommand),
     /// Print or rotate the API token
     Token(TokenArgs),
-    /// Print inference usage by account, machine and model
+    /// Print tokens and cost by account, machine and model, and the budgets
     Usage {
         /// Number of days (UTC) to report, including today; at most 400
         #[arg(long, value_name = "N", default_value_t = 1)]
         days: u32,
+        /// Print CSV, with one line for each day, account, machine and model
+        #[arg(long, conflicts_with = "json")]
+        csv: bool,
     },
     /// Verify or print the audit log of privileged calls (offline)
     #[command(subcommand)]

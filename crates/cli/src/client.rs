@@ -148,7 +148,21 @@ impl NodeClient {
     /// # Errors
     /// Fails if the node is unreachable or the status is not 200.
     pub(super) async fn get_bytes(&self, path: &str) -> Result<Vec<u8>, CliError> {
-        let request = self.build_request(Method::GET, self.root_url(path), None);
+        self.get_url(self.root_url(path)).await
+    }
+
+    /// Returns the entry of `/v1/models` for a name, which may contain slashes.
+    ///
+    /// # Errors
+    /// As [`Self::get_bytes`].
+    pub(crate) async fn get_model_entry(&self, name: &str) -> Result<Vec<u8>, CliError> {
+        let mut url = self.root_url("v1/models");
+        url.path_segments_mut().into_iter().for_each(|mut it| _ = it.push(name));
+        self.get_url(url).await
+    }
+
+    async fn get_url(&self, url: Url) -> Result<Vec<u8>, CliError> {
+        let request = self.build_request(Method::GET, url, None);
         let mut response = self.execute(request.timeout(REQUEST_TIMEOUT)).await?;
         if response.status() == StatusCode::OK {
             return self.read_body(&mut response).await;
@@ -208,9 +222,10 @@ impl NodeClient {
     pub(crate) async fn download(
         &self,
         path: &[&str],
+        query: &[(&str, String)],
         mut write: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), CliError> {
-        let request = self.build_request(Method::GET, self.api_url(path, &[]), None);
+        let request = self.build_request(Method::GET, self.api_url(path, query), None);
         let mut response = self.open_stream(request, REQUEST_TIMEOUT).await?;
         loop {
             match tokio::time::timeout(STREAM_IDLE_TIMEOUT, response.chunk()).await {

@@ -25,8 +25,8 @@ use crate::envelope::{EnvelopeVerifyOptions, InclusionProofInputs};
 use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
     accounts, agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation,
-    findings, generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
-    run as conversation, serve, show, sign_in, tlog, token, top,
+    findings, generate, identity, launch, ledger, manual, models, patterns, preferences, providers,
+    replay, run as conversation, serve, show, sign_in, tlog, token, top,
 };
 
 /// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
@@ -108,7 +108,20 @@ async fn dispatch(
         }
         Command::Open => sign_in::open(target, output).await,
         Command::Accounts(command) => accounts::run(command, &target.client()?, output).await,
-        Command::Usage { days } => {
+        Command::Providers { command } => {
+            providers::run(command.unwrap_or(providers::ProvidersCommand::List), target, output)
+                .await
+        }
+        Command::Reload => providers::reload(&target.client()?, output).await,
+        Command::Usage { days, csv: true } => {
+            let query = [("days", days.to_string())];
+            target
+                .client()?
+                .download(&["usage", "csv"], &query, |it| output.out.write_all(it))
+                .await
+                .map(|()| 0)
+        }
+        Command::Usage { days, .. } => {
             ledger::print_usage_report(days, &target.client()?, output).await
         }
         Command::Status => {

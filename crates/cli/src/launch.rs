@@ -13,6 +13,7 @@ use bizra_terminal::error::CliError;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
+use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
 use crate::target::NodeConnectionOptions;
 
@@ -28,9 +29,12 @@ const CLAUDE_LARGE_TOOLS: &str = ",Agent,ListAgents,ReportFindings,ScheduleWakeu
 pub(super) struct LaunchArgs {
     /// Coding agent to launch; must be installed
     agent: CodingAgent,
-    /// Model name, as shown by `bizra models` [default: the first that supports tool calls, except at a provider]
+    /// Model, alias or PROVIDER/MODEL; see `bizra models` [default: the first that supports tool calls, except at a provider]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
+    /// Model or alias for small tasks, such as titles and subagents (claude and opencode) [default: as --model]
+    #[arg(long, value_name = "NAME")]
+    small_model: Option<String>,
     /// Arguments to pass to the agent, after --
     #[arg(last = true, value_name = "ARGUMENTS")]
     arguments: Vec<OsString>,
@@ -53,6 +57,7 @@ struct CodingAgentConnectionSettings<'a> {
     url: &'a str,
     token: &'a str,
     model: &'a str,
+    small_model: Option<&'a str>,
     context_length: Option<u64>,
 }
 
@@ -75,7 +80,18 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let client = target.client()?;
-    let models = client.models().await?;
+    let mut models = client.models().await?;
+    if args.agent == CodingAgent::Codex && args.small_model.is_some() {
+        return Err(CliError::Usage(
+            "codex has no setting for a second model; omit --small-model".to_owned(),
+        ));
+    }
+    for name in args.model.iter().chain(&args.small_model) {
+        if models.iter().all(|it| it.name != *name) {
+            models.extend(find_unlisted_model(&client, name).await);
+        }
+        choose_model(&models, Some(name))?;
+    }
     let model = choose_model(&models, args.model.as_deref())?;
     let (name, context_length) =
         (model.name.as_str(), model.context_length.map(|tokens| tokens as u64));
@@ -100,7 +116,14 @@ pub(super) async fn run(
             "The agent gets the owner's token, with which it can manage this node. To give it a key instead, set BIZRA_TOKEN to one from: bizra keys create NAME"
         )?;
     }
-    let endpoint = CodingAgentConnectionSettings { url: &url, token, model: name, context_length };
+    let small_model = args.small_model.as_deref();
+    let endpoint = CodingAgentConnectionSettings {
+        url: &url,
+        token,
+        model: name,
+        small_model,
+        context_length,
+    };
     let LaunchCommand { program, env, env_defaults, arguments } =
         build_coding_agent_command(args.agent, &endpoint);
     let path = find_executable(Path::new(program))
@@ -114,6 +137,13 @@ pub(super) async fn run(
         .envs(env)
         .envs(env_defaults.into_iter().filter(is_unset));
     Err(CliError::Usage(format!("cannot start {program}: {}", command.exec())))
+}
+
+/// Describes the model that an alias or a provider's unlisted name stands for. It keeps that name.
+async fn find_unlisted_model(client: &NodeClient, name: &str) -> Option<DiscoveredModel> {
+    let response: Value = serde_json::from_slice(&client.get_model_entry(name).await.ok()?).ok()?;
+    let model: DiscoveredModel = client.parse(&response["bizra"]).ok()?;
+    Some(DiscoveredModel { name: name.to_owned(), ..model })
 }
 
 /// Returns the requested model, or by default the first one that is suitable for a coding agent.
@@ -144,7 +174,11 @@ fn choose_model<'m>(
 fn can_run_coding_agent(model: &DiscoveredModel) -> bool {
     let has_enough_context = model.context_length.is_none_or(|tokens| tokens >= 16_384);
     let is_on_pool_server = model.tier == "Pool" && !model.backend.starts_with("peer-");
-    model.calls_tools && model.available && has_enough_context && !is_on_pool_server
+    model.calls_tools
+        && model.available
+        && has_enough_context
+        && !is_on_pool_server
+        && !model.external
 }
 
 /// Returns the tokens to reserve for output: an eighth of `context_tokens`, capped at the coding agents' default of 32,000.
@@ -156,21 +190,23 @@ fn build_coding_agent_command(
     agent: CodingAgent,
     launch_settings: &CodingAgentConnectionSettings<'_>,
 ) -> LaunchCommand {
-    let CodingAgentConnectionSettings { url, token, model, context_length } = *launch_settings;
+    let CodingAgentConnectionSettings { url, token, model, small_model, context_length } =
+        *launch_settings;
     let owned = |text: &str| text.to_owned();
     match agent {
         CodingAgent::Claude => {
-            let env = vec![
+            let mut env = vec![
                 ("ANTHROPIC_BASE_URL", owned(url)),
                 ("ANTHROPIC_AUTH_TOKEN", owned(token)),
                 // Also override the models that Claude Code uses for background tasks.
                 ("ANTHROPIC_MODEL", owned(model)),
                 ("ANTHROPIC_DEFAULT_OPUS_MODEL", owned(model)),
                 ("ANTHROPIC_DEFAULT_SONNET_MODEL", owned(model)),
-                ("ANTHROPIC_DEFAULT_HAIKU_MODEL", owned(model)),
+                ("ANTHROPIC_DEFAULT_HAIKU_MODEL", owned(small_model.unwrap_or(model))),
                 // Clear the user's own key, which is meant for another provider.
                 ("ANTHROPIC_API_KEY", String::new()),
             ];
+            env.extend(small_model.map(|it| ("CLAUDE_CODE_SUBAGENT_MODEL", owned(it))));
             let mut env_defaults = vec![("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", owned("1"))];
             if let Some(context_length) = context_length {
                 env_defaults.push(("CLAUDE_CODE_MAX_CONTEXT_TOKENS", context_length.to_string()));
@@ -216,7 +252,7 @@ fn build_coding_agent_command(
             if let Some(context_length) = context_length {
                 model_config = json!({ "limit": { "context": context_length, "output": reserved_output_tokens(context_length) } });
             }
-            let config = json!({
+            let mut config = json!({
                 "model": format!("bizra/{model}"),
                 "provider": { "bizra": {
                     "npm": "@ai-sdk/openai-compatible",
@@ -225,6 +261,13 @@ fn build_coding_agent_command(
                     "models": { (model): model_config },
                 } },
             });
+            if let Some(small) = small_model.filter(|it| *it != model) {
+                let name = json!(format!("bizra/{small}"));
+                config["provider"]["bizra"]["models"][small] = json!({});
+                config["agent"] =
+                    json!({ "general": { "model": name }, "explore": { "model": name } });
+                config["small_model"] = name;
+            }
             let env = vec![("OPENCODE_CONFIG_CONTENT", config.to_string())];
             LaunchCommand {
                 program: "opencode",
@@ -270,6 +313,7 @@ mod tests {
                 url: "http://node:1",
                 token: "secret",
                 model: "m \"q\"",
+                small_model: None,
                 context_length: Some(99_000),
             };
             let command = build_coding_agent_command(*agent, &endpoint);

@@ -6,7 +6,8 @@ use bizra_api::ledger::{
 };
 use bizra_domain::ledger::tax::yearly_tax_transfers;
 use bizra_domain::ledger::{
-    ApiKeyLimits, ApiKeyManagementError, DEFAULT_LABEL, ledger_account_name, parent_account,
+    ApiKeyLimits, ApiKeyManagementError, DEFAULT_LABEL, UsageCounters, Usd, ledger_account_name,
+    parent_account,
 };
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::commands::{CommandOutputStreams, json_object_omitting_none};
 use crate::federation::{fetch_peers, resolve_member, resolve_peer};
+use crate::providers::{format_budgets, parse_usd};
 use crate::{show, sign_in};
 
 #[derive(Debug, Subcommand)]
@@ -81,6 +83,12 @@ pub(super) struct KeyLimitsArgs {
     /// Daily quota of input and output tokens, reset at midnight UTC
     #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
     tokens_per_day: Option<Value>,
+    /// Daily budget for cloud providers, in US dollars
+    #[arg(long, value_name = "USD", value_parser = parse_usd_or_none)]
+    usd_per_day: Option<Value>,
+    /// Budget for cloud providers per calendar month, in US dollars
+    #[arg(long, value_name = "USD", value_parser = parse_usd_or_none)]
+    usd_per_month: Option<Value>,
     /// Rate limit in requests per minute; also the burst size
     #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
     requests_per_minute: Option<Value>,
@@ -121,6 +129,10 @@ fn parse_number_or_none(text: &str) -> Result<Value, &'static str> {
     }
 }
 
+fn parse_usd_or_none(text: &str) -> Result<Value, &'static str> {
+    if text == NONE { Ok(Value::Null) } else { parse_usd(text).map(|it| json!(it)) }
+}
+
 fn parse_expiry(text: &str) -> Result<Value, &'static str> {
     if text == NONE {
         return Ok(Value::Null);
@@ -151,7 +163,7 @@ impl KeyLimitsArgs {
             self.models.iter().flatten().chain(&self.fallback_model).filter(|it| *it != NONE)
         {
             if let Err(CliError::ErrorResponse { status: 404, .. }) =
-                client.get_bytes(&format!("v1/models/{model}")).await
+                client.get_model_entry(model).await
             {
                 writeln!(
                     output.errors,
@@ -182,6 +194,8 @@ impl KeyLimitsArgs {
             ("models", self.models.map(list)),
             ("networks", self.networks.map(list)),
             ("tokens_per_day", self.tokens_per_day),
+            ("usd_per_day", self.usd_per_day),
+            ("usd_per_month", self.usd_per_month),
             ("requests_per_minute", self.requests_per_minute),
             ("expires", self.expires),
             ("fallback_model", self.fallback_model.map(|it| (it != NONE).then_some(it).into())),
@@ -350,6 +364,7 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
         "MODELS",
         "FALLBACK",
         "NETWORKS",
+        "CLOUD BUDGET",
     ];
     let row = |name: String, tokens_today: u64, limits: &ApiKeyLimits, state: Option<&str>| {
         let cells = show::row![
@@ -361,7 +376,8 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
             state.or(limits.expires.as_deref()),
             limits.models,
             limits.fallback_model,
-            limits.networks
+            limits.networks,
+            format_budgets(limits.usd_per_day, limits.usd_per_month)
         ];
         cells.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).collect()
     };
@@ -400,14 +416,62 @@ pub(super) async fn print_usage_report(
     let body = client.get_with_query(&["usage"], &[("days", days.to_string())]).await?;
     output.print_response(client, &body, |it: &UsageReport| {
         let warning = "The ledger does not balance: the store is corrupt.\n";
-        format_usage_table(&it.usage) + if it.balanced { "" } else { warning }
+        format_usage_table(&it.usage)
+            + &format_spending(it)
+            + if it.balanced { "" } else { warning }
     })?;
     Ok(u8::from(body["balanced"] != true))
 }
 
+fn format_cost(usage: &UsageCounters) -> String {
+    let cost = Usd(usage.cost_nanousd.unsigned_abs());
+    match (cost.0, usage.unpriced_requests) {
+        (0, 0) => "-".to_owned(),
+        (0, _) => "unknown".to_owned(),
+        (_, 0) => cost.to_string(),
+        _ => format!("{cost} + unknown"),
+    }
+}
+
+/// Formats the cost of each day as a bar chart, and the budgets; empty for a node without either.
+fn format_spending(report: &UsageReport) -> String {
+    const BAR_WIDTH: i64 = 40;
+    let total = report.daily.iter().fold(UsageCounters::default(), |sum, it| sum + it.usage);
+    let mut text = String::new();
+    let peak = report.daily.iter().map(|it| it.usage.cost_nanousd).max().unwrap_or(0);
+    if peak > 0 {
+        let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
+        let days = report.daily.iter().rev().map(|it| {
+            let date = today.saturating_sub(Span::new().days(it.days_ago.min(400)));
+            let width = it.usage.cost_nanousd.clamp(0, peak).saturating_mul(BAR_WIDTH) / peak;
+            vec![date.to_string(), format_cost(&it.usage), "\u{2588}".repeat(width as usize)]
+        });
+        let sum = vec!["total".to_owned(), format_cost(&total), String::new()];
+        text += &format!("\n{}", show::format_rows(&["DAY (UTC)", "COST", ""], days.chain([sum])));
+    }
+    if total.unpriced_requests > 0 {
+        text += "\nAn unknown cost is of a model without a price; add it under [inference.prices] in node.toml.\n";
+    }
+    for (index, budget) in report.budgets.iter().enumerate() {
+        let warning = if budget.is_nearly_spent() { " (80 % or more)" } else { "" };
+        let line = bizra_terminal::printable::escape_line(&budget.to_string());
+        text += &format!("{}Budget: {line}{warning}\n", if index == 0 { "\n" } else { "" });
+    }
+    text
+}
+
 fn format_usage_table(usage: &[UsageReportRow]) -> String {
-    let header =
-        ["ACCOUNT", "MACHINE", "MODEL", "REQUESTS", "TOKENS IN", "CACHED", "OUT", "ENGINE MS"];
+    let header = [
+        "ACCOUNT",
+        "MACHINE",
+        "MODEL",
+        "REQUESTS",
+        "TOKENS IN",
+        "CACHED",
+        "OUT",
+        "ENGINE MS",
+        "COST",
+    ];
     let rows = usage.iter().map(|it| {
         show::row![
             it.account,
@@ -417,7 +481,8 @@ fn format_usage_table(usage: &[UsageReportRow]) -> String {
             it.usage.input_tokens,
             it.usage.cached_tokens,
             it.usage.output_tokens,
-            it.usage.engine_ms
+            it.usage.engine_ms,
+            format_cost(&it.usage)
         ]
     });
     show::format_rows(&header, rows)

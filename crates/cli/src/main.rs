@@ -28,6 +28,7 @@ mod models;
 mod parse;
 mod patterns;
 mod preferences;
+mod providers;
 mod replay;
 mod run;
 mod serve;

@@ -23,11 +23,11 @@ Everyday commands:
   keys    Manage API keys and their quotas
 
 More commands:
-  Inference   open, generate, models, engine, patterns, preferences, agent
+  Inference   open, generate, models, providers, engine, patterns, agent
   Monitoring  status, health, top, doctor, usage, findings, why, actors, chaos
-  Proofs      envelope, log, audit, identity, check-endpoint
-  Sharing     accounts, invite, join, peers, federation
-  Setup       token, gates, constitution, backup, restore, completions, man
+  Proofs      envelope, log, audit, identity, check-endpoint, gates
+  Sharing     accounts, preferences, invite, join, peers, federation
+  Setup       reload, token, constitution, backup, restore, completions, man
 
 bizra COMMAND --help explains a command. bizra --help-all describes all of
 them, the global options (--url, --data-dir, --json) and the exit codes.

@@ -163,6 +163,11 @@ pub(super) fn format_json_array_as_table(items: &Value, header: &[&str], keys: &
     format_rows(header, items.as_array().into_iter().flatten().map(format_row))
 }
 
+/// Returns the name of a model's backend, marked if prompts leave the owner's network.
+pub(crate) fn format_backend(model: &DiscoveredModel) -> String {
+    format!("{}{}", model.backend, if model.external { " (cloud)" } else { "" })
+}
+
 /// Formats the models of all backends as a table.
 pub(crate) fn format_models(list: &DiscoveredModelList) -> String {
     let header =
@@ -171,7 +176,7 @@ pub(crate) fn format_models(list: &DiscoveredModelList) -> String {
         row![
             it.name,
             it.tier,
-            it.backend,
+            format_backend(it),
             it.parameters,
             it.quantization,
             it.context_length,
@@ -194,6 +199,12 @@ pub(crate) fn format_generation_summary(
     );
     if let Some(served_model) = &answer.served_model {
         let _ = write!(line, ", served as {served_model}");
+    }
+    for fallback in &answer.fallbacks {
+        let _ = write!(line, ", not {} ({})", fallback.model, fallback.reason);
+    }
+    if let Some(cost) = &answer.cost {
+        let _ = write!(line, ", {}", bizra_domain::ledger::Usd(cost.nanousd));
     }
     if let Some(tier) = answer.requested_tier.as_ref().filter(|_| answer.degraded) {
         let _ = write!(line, ", instead of tier {tier}");

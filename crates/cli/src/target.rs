@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bizra_config::secrets::redact_value;
-use bizra_config::{CliConfigOverrides, Config, ConfigValueSources};
+use bizra_config::{CliConfigOverrides, Config, ConfigSource, ConfigValueSources};
 use bizra_store::address_file::RunningNodeAddress;
 use bizra_store::lock::LockHolder;
 use bizra_store::{address_file, lock, token_file};
@@ -53,9 +53,23 @@ impl NodeConnectionOptions {
     /// # Errors
     /// Fails if the configuration is unreadable or invalid.
     pub(super) fn config_with_sources(&self) -> Result<(Config, ConfigValueSources), CliError> {
+        Ok(self.config_source().load()?)
+    }
+
+    /// Returns the file and the environment from which the node itself would load its configuration.
+    pub(super) fn config_source(&self) -> ConfigSource {
         let flags =
             CliConfigOverrides { data_dir: self.data_dir.clone(), ..CliConfigOverrides::default() };
-        Ok(Config::load_with_sources(None, bizra_terminal::args::env_vars_lossy(), &flags)?)
+        ConfigSource::new(None, bizra_terminal::args::env_vars_lossy(), &flags)
+    }
+
+    /// Returns the data directory. A running node stays reachable while its file has an error.
+    fn data_dir(&self) -> Result<PathBuf, CliError> {
+        self.config().map(|it| it.node.data_dir).or_else(|error| {
+            let without_file = self.config_source().load_text(String::new()).ok();
+            let dir = without_file.map(|(it, _)| it.node.data_dir);
+            dir.filter(|it| matches!(running_node_address(it), Ok(Some(_)))).ok_or(error)
+        })
     }
 
     /// Returns the API token from `--token`, or else from the data directory.
@@ -65,7 +79,7 @@ impl NodeConnectionOptions {
     pub(crate) fn token(&self) -> Result<String, CliError> {
         match &self.token {
             Some(token) => Ok(token.clone()),
-            None => Ok(read_token(&self.config()?.node.data_dir)?.to_string()),
+            None => Ok(read_token(&self.data_dir()?)?.to_string()),
         }
     }
 
@@ -90,7 +104,7 @@ impl NodeConnectionOptions {
         if let Some(url) = &self.url {
             return Ok(NodeAddress { url: parse_url(url)?, trust: configured_trust() });
         }
-        let data_dir = self.config()?.node.data_dir;
+        let data_dir = self.data_dir()?;
         let address = running_node_address(&data_dir)?.ok_or(CliError::NotRunning(data_dir))?;
         let trust = address.certificate.map_or_else(configured_trust, TlsTrustPolicy::Pinned);
         Ok(NodeAddress { url: parse_url(&address.url)?, trust })

@@ -23,9 +23,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Schema versions, from 1. Never edit one that was released. During a rolling update the previous release uses the new
 /// schema, so a migration must keep that working.
-const MIGRATIONS: [&str; 2] = [
+const MIGRATIONS: [&str; 3] = [
     include_str!("../migrations/0001_initial.sql"),
     include_str!("../migrations/0002_accounts.sql"),
+    include_str!("../migrations/0003_money.sql"),
 ];
 
 /// Timeout for connecting to one host, and for calls that normally take milliseconds.

@@ -1,7 +1,7 @@
-//! Node configuration: one plain struct per section, read once at startup.
+//! Node configuration: one plain struct per section.
 //!
-//! Environment variables override the file, and command line flags override both. The result is then validated, and the
-//! environment is not read again. `config/node.toml` documents every key.
+//! Environment variables override the file, and command line flags override both. The result is then validated. A
+//! reload reads the file again, with the environment and the flags of the start. `config/node.toml` documents every key.
 //!
 //! # Example
 //!
@@ -27,13 +27,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bizra_domain::inference::fallback::Alias;
 use bizra_domain::inference::request::RequestLimits;
-use bizra_domain::ledger::ApiKeyLimits;
+use bizra_domain::ledger::{ApiKeyLimits, SpendingLimits};
 use bizra_proof::envelope::EnvelopeRetentionPolicy;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 mod agents;
 mod cluster;
+pub mod edit;
 mod embedding;
 mod environment;
 mod headers;
@@ -44,6 +46,7 @@ mod models;
 mod patterns;
 mod preferences;
 mod redaction;
+mod reload;
 mod renamed;
 mod routing;
 pub mod secrets;
@@ -58,14 +61,16 @@ pub use embedding::EmbeddingConfig;
 pub use headers::ModelServerHeaders;
 pub use http::{HttpConfig, RateLimitConfig};
 pub use hunter::HunterConfig;
-pub use load::{CliConfigOverrides, ConfigError, ConfigValueSources, ValueSource};
+pub use load::{CliConfigOverrides, ConfigError, ConfigSource, ConfigValueSources, ValueSource};
 pub use models::{KvCacheType, ModelSettings, ModelsConfig, PromptCacheConfig, RedactedString};
 pub use patterns::PatternsConfig;
 pub use preferences::PreferencesConfig;
 pub use redaction::{RedactionConfig, RedactionMode};
 pub use renamed::RENAMED_KEYS;
 pub use routing::{BreakerConfig, PoolConfig, QueueConfig, RetryConfig};
-pub use servers::{API_KEY_BYTES_MAX, ModelServerApiKey, ModelServerConfig, ServerTier};
+pub use servers::{
+    API_KEY_BYTES_MAX, ModelPrice, ModelServerApiKey, ModelServerConfig, ServerTier,
+};
 pub use telemetry::{RatioMillionths, TelemetryConfig};
 pub use validate::is_origin;
 pub use ws::WsConfig;
@@ -207,7 +212,7 @@ pub struct SupervisorConfig {
     pub start_seconds: u64,
     /// Grace period for an actor to stop before it is killed, in seconds.
     pub stop_seconds: u64,
-    /// Timeout for the whole node to shut down, in seconds.
+    /// Timeout for the whole node to shut down, in seconds. The default gives running answers five minutes.
     pub shutdown_seconds: u64,
     /// Restart and mailbox overrides by actor name; see [`SupervisorConfig::actor_overrides`].
     pub actors: BTreeMap<String, ActorConfigOverride>,
@@ -228,7 +233,7 @@ impl Default for SupervisorConfig {
             heartbeat_deadline_ms: 2000,
             start_seconds: 30,
             stop_seconds: 5,
-            shutdown_seconds: 25,
+            shutdown_seconds: 312,
             actors: BTreeMap::new(),
         }
     }
@@ -348,8 +353,12 @@ pub struct InferenceConfig {
     pub max_tokens_default: usize,
     /// Maximum output tokens per request. A request's higher limit is clamped to this value.
     pub max_tokens_max: usize,
-    /// Model aliases, from alias to model name. An alias that ends in `*` matches a prefix.
-    pub aliases: BTreeMap<String, String>,
+    /// Model aliases, each with its model or fallback chain. An alias that ends in `*` matches a prefix.
+    pub aliases: BTreeMap<String, Alias>,
+    /// Prices that replace those of the built-in table, by `MODEL`, `PROVIDER/MODEL` or a prefix that ends in `*`.
+    pub prices: BTreeMap<String, ModelPrice>,
+    /// Budgets for all spending at providers.
+    pub budget: SpendingLimits,
     /// Rules for sending prompts to other machines.
     pub pool: PoolConfig,
     /// Request queue of each backend.
@@ -390,6 +399,8 @@ impl Default for InferenceConfig {
         Self {
             prompt_chars_max: RequestLimits::default().prompt_chars_max,
             aliases: BTreeMap::new(),
+            prices: BTreeMap::new(),
+            budget: SpendingLimits::default(),
             max_tokens_default: 512,
             max_tokens_max: 32_768,
             pool: PoolConfig::default(),

@@ -129,25 +129,7 @@ impl Config {
         env: impl Iterator<Item = (String, String)>,
         flags: &CliConfigOverrides,
     ) -> Result<(Self, ConfigValueSources), ConfigError> {
-        let env: Vec<(String, String)> = env.collect();
-        let home = env.iter().find(|(name, home)| name == "HOME" && !home.is_empty());
-        let home = home.map(|(_, home)| Path::new(home));
-        let mut overrides = overrides_from_env(&env)?;
-        overrides.extend(overrides_from_flags(flags)?);
-
-        let mut layers = ConfigLayers::default();
-        let file = match path {
-            Some(path) => Some(path.to_owned()),
-            None => find_default_config_file(&overrides, home)?,
-        };
-        if let Some(path) = file {
-            layers.load_file(path)?;
-        }
-        for config_override in overrides {
-            layers.apply_override(config_override)?;
-        }
-        let config = layers.build_config(home)?;
-        Ok((config, ConfigValueSources(layers)))
+        ConfigSource::new(path, env, flags).load()
     }
 
     /// Builds the configuration of an embedded node by layering the defaults, `values` (shaped like the file) and
@@ -166,6 +148,86 @@ impl Config {
             layers.apply_override(config_override)?;
         }
         layers.build_config(home)
+    }
+}
+
+/// The file, environment and flags from which a node's configuration is loaded, and loaded again on a reload.
+#[derive(Clone)]
+pub struct ConfigSource {
+    path: Option<PathBuf>,
+    env: Vec<(String, String)>,
+    flags: CliConfigOverrides,
+}
+
+impl fmt::Debug for ConfigSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfigSource").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl ConfigSource {
+    /// Takes the arguments of [`Config::load`].
+    pub fn new(
+        path: Option<&Path>,
+        env: impl Iterator<Item = (String, String)>,
+        flags: &CliConfigOverrides,
+    ) -> Self {
+        Self { path: path.map(Path::to_owned), env: env.collect(), flags: flags.clone() }
+    }
+
+    fn home(&self) -> Option<&Path> {
+        let home = self.env.iter().find(|(name, home)| name == "HOME" && !home.is_empty());
+        home.map(|(_, home)| Path::new(home))
+    }
+
+    fn overrides(&self) -> Result<Vec<ConfigOverride>, ConfigError> {
+        let mut overrides = overrides_from_env(&self.env)?;
+        overrides.extend(overrides_from_flags(&self.flags)?);
+        Ok(overrides)
+    }
+
+    /// Returns the path of the file, which need not exist.
+    ///
+    /// # Errors
+    /// When an environment variable or flag is invalid.
+    pub fn path(&self) -> Result<PathBuf, ConfigError> {
+        self.path.clone().map_or_else(|| default_config_path(&self.overrides()?, self.home()), Ok)
+    }
+
+    /// Reads the file. A missing `node.toml` in the data directory is empty.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn read(&self) -> Result<String, ConfigError> {
+        let path = self.path()?;
+        match std::fs::read_to_string(&path) {
+            Err(error) if self.path.is_none() && error.kind() == std::io::ErrorKind::NotFound => {
+                Ok(String::new())
+            }
+            result => result.map_err(|source| ConfigError::Unreadable { path, source }),
+        }
+    }
+
+    /// Loads the configuration, with the source of each value.
+    ///
+    /// # Errors
+    /// As [`Config::load`].
+    pub fn load(&self) -> Result<(Config, ConfigValueSources), ConfigError> {
+        self.load_text(self.read()?)
+    }
+
+    /// Like [`Self::load`], as if the file held `text`.
+    ///
+    /// # Errors
+    /// When a key is unknown or a value is invalid.
+    pub fn load_text(&self, text: String) -> Result<(Config, ConfigValueSources), ConfigError> {
+        let mut layers = ConfigLayers::default();
+        layers.load_file(self.path()?, text)?;
+        for config_override in self.overrides()? {
+            layers.apply_override(config_override)?;
+        }
+        let config = layers.build_config(self.home())?;
+        Ok((config, ConfigValueSources(layers)))
     }
 }
 
@@ -197,6 +259,8 @@ pub(super) struct ConfigOverride {
 #[derive(Default)]
 struct ConfigLayers {
     table: Table,
+    /// Text of the file, for line numbers.
+    text: String,
     /// Origin of the settings before environment variables and flags are applied: a configuration file, or the program
     /// that embeds the node.
     base: Option<ValueSource>,
@@ -204,9 +268,7 @@ struct ConfigLayers {
 }
 
 impl ConfigLayers {
-    fn load_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
-        let text = std::fs::read_to_string(&path)
-            .map_err(|source| ConfigError::Unreadable { path: path.clone(), source })?;
+    fn load_file(&mut self, path: PathBuf, text: String) -> Result<(), ConfigError> {
         let line_of = |error: &toml::de::Error| {
             error.span().map(|span| 1 + text[..span.start].bytes().filter(|b| *b == b'\n').count())
         };
@@ -220,6 +282,7 @@ impl ConfigLayers {
             return Err(config_error_from_toml(from, &table, &error));
         }
         self.table = table;
+        self.text = text;
         self.base = Some(ValueSource::File(path, None));
         Ok(())
     }
@@ -330,9 +393,11 @@ impl ConfigLayers {
     }
 
     /// Returns the source that last set `key` or a key nested under it.
-    fn source(&self, key: &str) -> ValueSource {
-        // A list is set as a whole, so ignore the index.
-        let key = key.split('[').next().unwrap_or(key);
+    fn source(&self, full_key: &str) -> ValueSource {
+        // A list is set as a whole, so ignore the index. The name of a model may have dots.
+        let maps = ["inference.aliases", "inference.prices"].into_iter();
+        let key = maps.chain(full_key.split('[')).find(|it| full_key.starts_with(it));
+        let key = key.unwrap_or(full_key);
         let is_within = |override_key: &str| {
             override_key
                 .strip_prefix(key)
@@ -344,8 +409,11 @@ impl ConfigLayers {
             return source.clone();
         }
         match &self.base {
-            Some(base) if get_dotted_key(&self.table, key).is_some() => base.clone(),
-            _ => ValueSource::Default,
+            _ if get_dotted_key(&self.table, key).is_none() => ValueSource::Default,
+            Some(ValueSource::File(path, _)) => {
+                ValueSource::File(path.clone(), crate::edit::line_of_key(&self.text, full_key))
+            }
+            base => base.clone().unwrap_or(ValueSource::Default),
         }
     }
 }
@@ -413,11 +481,11 @@ fn overrides_from_flags(flags: &CliConfigOverrides) -> Result<Vec<ConfigOverride
     Ok(overrides)
 }
 
-/// Returns the path of `node.toml` in the data directory, if it exists.
-fn find_default_config_file(
+/// Returns the path of `node.toml` in the data directory.
+fn default_config_path(
     overrides: &[ConfigOverride],
     home: Option<&Path>,
-) -> Result<Option<PathBuf>, ConfigError> {
+) -> Result<PathBuf, ConfigError> {
     let key = "node.data_dir";
     let data_dir_override =
         overrides.iter().rev().find(|config_override| config_override.key == key);
@@ -426,9 +494,7 @@ fn find_default_config_file(
             Some(text) => PathBuf::from(text),
             None => Config::default().node.data_dir,
         };
-    let path = expand_home(key, &data_dir, home)?.join(FILE_NAME);
-    // If existence cannot be checked, try to read it, so that the real error is reported.
-    Ok(path.try_exists().unwrap_or(true).then_some(path))
+    Ok(expand_home(key, &data_dir, home)?.join(FILE_NAME))
 }
 
 /// Expands a leading `~` to the home directory.

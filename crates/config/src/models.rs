@@ -117,7 +117,7 @@ pub struct ModelSettings {
 impl Eq for ModelSettings {}
 
 /// Number format of the KV cache.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KvCacheType {
     /// 16-bit floats.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use bizra_domain::ledger::Usd;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
@@ -27,10 +28,22 @@ pub struct ModelServerConfig {
     /// File with the API key, not readable by other users; `None` (an empty string) if there is none.
     #[serde(with = "empty_is_none")]
     pub api_key_file: Option<PathBuf>,
+    /// Whether requests are sent with the caller's own API key instead of one of the node.
+    pub forward_key: bool,
+    /// Models that the server offers, whatever it lists: names, or prefixes that end in `*`. Empty means those that
+    /// it lists.
+    pub models: Vec<String>,
+    /// Budget per UTC day for this provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usd_per_day: Option<Usd>,
+    /// Budget per calendar month for this provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usd_per_month: Option<Usd>,
     /// PEM file with the trusted CA certificates; `None` (an empty string) uses the system's trust store.
     #[serde(with = "empty_is_none")]
     pub ca_file: Option<PathBuf>,
-    /// Proxy URL; `None` (an empty string) connects directly.
+    /// Proxy URL; `None` (an empty string) connects directly, or as `HTTPS_PROXY` and `NO_PROXY` say if the
+    /// server is external.
     #[serde(with = "empty_is_none")]
     pub proxy: Option<String>,
     /// Extra request headers.
@@ -65,6 +78,23 @@ pub struct ModelServerConfig {
 }
 
 impl ModelServerConfig {
+    /// Returns the host of the URL, with brackets around an IPv6 address.
+    pub fn host(&self) -> &str {
+        let authority = self.url.split('/').nth(2).unwrap_or_default();
+        let host = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+        host.map_or(authority, |(host, _)| host)
+    }
+
+    /// Whether the server is outside the owner's network, such as a cloud provider.
+    pub fn is_external(&self) -> bool {
+        let host = self.host().to_ascii_lowercase();
+        // A URL may spell an address as one number, which must not pass for a name in the local network.
+        let is_number =
+            !host.contains(['.', ':']) && (host.starts_with("0x") || host.parse::<u64>().is_ok());
+        self.external
+            .unwrap_or(is_number || !bizra_domain::inference::egress::is_private_host(&host))
+    }
+
     /// Whether other federation members may use this server's models. Off by default with an API key, which usually
     /// means a paid service, and with headers, which may hold one.
     pub fn is_shared_with_peers(&self) -> bool {
@@ -81,6 +111,10 @@ impl Default for ModelServerConfig {
             url: String::new(),
             api_key: None,
             api_key_file: None,
+            forward_key: false,
+            models: Vec::new(),
+            usd_per_day: None,
+            usd_per_month: None,
             ca_file: None,
             proxy: None,
             headers: ModelServerHeaders::default(),
@@ -97,6 +131,22 @@ impl Default for ModelServerConfig {
             between_tokens_ms: 120_000,
         }
     }
+}
+
+/// Prices of a model, in US dollars per million tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ModelPrice {
+    /// Input tokens.
+    pub input: Usd,
+    /// Output tokens, including reasoning.
+    pub output: Usd,
+    /// Input tokens read from the prompt cache; `None` means as `input`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cache_read: Option<Usd>,
+    /// Input tokens written to the prompt cache; `None` means as `input`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cache_write: Option<Usd>,
 }
 
 /// Routing tier of a model server, which decides when the router uses it.

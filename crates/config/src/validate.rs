@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use bizra_domain::gossip::roster::is_peer_id_or_node_id;
+use bizra_domain::inference::fallback::CHAIN_MODELS_MAX;
 use bizra_domain::inference::request::REPEAT_PENALTY_RANGE;
 use ipnet::IpNet;
 
@@ -229,16 +230,26 @@ fn validate_supervisor_config(config: &Config) -> Result<(), InvalidConfigValue>
 fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let inference = &config.inference;
     check_range("inference.prompt_chars_max", inference.prompt_chars_max, 1..=16 << 20)?;
-    for (alias, model) in &inference.aliases {
-        if alias.is_empty()
-            || model.is_empty()
-            || alias.strip_suffix('*').unwrap_or(alias).contains('*')
+    for (name, alias) in &inference.aliases {
+        let key = format!("inference.aliases.{name}");
+        let is_new_model = |(index, model): (usize, &String)| {
+            is_model_pattern(model)
+                && !model.ends_with('*')
+                && !alias.models[..index].contains(model)
+        };
+        if !is_model_pattern(name)
+            || !(1..=CHAIN_MODELS_MAX).contains(&alias.models.len())
+            || !alias.models.iter().enumerate().all(is_new_model)
         {
             let reason = format!(
-                "the model alias {alias:?} = {model:?} must map a name, or a prefix ending in *, to a model"
+                "an alias must map a name, or a prefix ending in *, to 1 to {CHAIN_MODELS_MAX} different models"
             );
-            return Err(invalid_value_error("inference.aliases", reason));
+            return Err(invalid_value_error(key, reason));
         }
+        check_range(key + ".wait_seconds", alias.wait_seconds.unwrap_or(1), 1..=SECONDS_MAX)?;
+    }
+    if let Some(name) = inference.prices.keys().find(|it| !is_model_pattern(it)) {
+        return Err(invalid_value_error(format!("inference.prices.{name}"), PATTERN_RULE));
     }
     check_range("inference.max_tokens_max", inference.max_tokens_max, 1..=1 << 20)?;
     let default_range = 1..=inference.max_tokens_max;
@@ -301,7 +312,23 @@ fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> 
     check_range("inference.edge.prompt_cache.days_max", days_max, 1..=365)?;
     validate_servers("inference.ollama.servers", &inference.ollama.servers)?;
     validate_servers("inference.anthropic", &inference.anthropic)?;
+    // The ledger knows a provider by its name.
+    let budgets = |it: &ModelServerConfig| (it.usd_per_day, it.usd_per_month);
+    let differs = |a: &ModelServerConfig| {
+        inference.openai.iter().any(|b| a.name == b.name && budgets(a) != budgets(b))
+    };
+    if let Some(index) = inference.anthropic.iter().position(differs) {
+        let reason = "is also in inference.openai; both share one budget, so give them the same";
+        return Err(invalid_value_error(format!("inference.anthropic[{index}].name"), reason));
+    }
     validate_servers("inference.openai", &inference.openai)
+}
+
+const PATTERN_RULE: &str = "a model is given by its name, or by a prefix that ends in *";
+
+fn is_model_pattern(text: &str) -> bool {
+    (1..=256).contains(&text.len())
+        && !text.strip_suffix('*').unwrap_or(text).contains(|it: char| it == '*' || it.is_control())
 }
 
 /// Command-line arguments of `llama-server` that users may not override, because the node sets them itself.
@@ -370,7 +397,7 @@ fn validate_model_settings(
     }
 }
 
-/// Maximum number of files in `inference.edge.models`.
+/// Maximum length of `inference.edge.models`, and of a server's `models`.
 const MODELS_MAX: usize = 256;
 
 fn validate_servers(
@@ -416,6 +443,25 @@ fn validate_servers(
             let reason =
                 format!("{key_header} is set together with an API key; set only one of them");
             return Err(invalid_value_error(key("headers"), reason));
+        }
+        if server.models.len() > MODELS_MAX || !server.models.iter().all(|it| is_model_pattern(it))
+        {
+            let reason = format!("must list at most {MODELS_MAX} models; {PATTERN_RULE}");
+            return Err(invalid_value_error(key("models"), reason));
+        }
+        let has_budget = server.usd_per_day.or(server.usd_per_month).is_some();
+        if server.forward_key && (has_key || has_budget) {
+            let reason =
+                "is set together with an API key or a budget; callers pay with their own keys";
+            return Err(invalid_value_error(key("forward_key"), reason));
+        }
+        if server.forward_key && list_config_key == "inference.ollama.servers" {
+            return Err(invalid_value_error(key("forward_key"), "is not supported for Ollama"));
+        }
+        if has_budget && !server.is_external() {
+            let name = if server.usd_per_day.is_some() { "usd_per_day" } else { "usd_per_month" };
+            let reason = "applies only to a provider; add external = true if this server is one";
+            return Err(invalid_value_error(key(name), reason));
         }
         if server.dns_discovery && server.proxy.is_some() {
             let reason = "is set together with proxy, which resolves the host name itself";

@@ -13,6 +13,7 @@ pub mod eligibility;
 pub mod estimate;
 pub mod extra;
 pub mod fairness;
+pub mod fallback;
 pub mod image;
 pub mod logprobs;
 pub mod memory;
@@ -36,12 +37,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_proof::answer::BackendAttemptSummary;
+use bizra_proof::answer::{AnswerCost, BackendAttemptSummary};
 use bizra_proof::envelope::ParentEnvelopeRef;
 use bizra_proof::question::Salt;
 use bizra_protocol::answer::{Event, Withheld};
 use bizra_protocol::opaque::ReasoningState;
 use bizra_protocol::request::ClientRequest;
+use bizra_protocol::usage::UsageDetails;
 pub use error::{
     BackendError, BackendHealthSignal, CAPABILITY_FIELDS, InferenceError, TimeoutStage,
     UNTRANSLATABLE_FIELD,
@@ -274,6 +276,9 @@ pub struct InferenceRequest {
     /// includes the hash of the request body that was sent.
     #[serde(skip)]
     pub is_outbound: bool,
+    /// The caller's own API key for a provider. The router passes it only to a backend with `forward_key`.
+    #[serde(skip)]
+    pub caller_key: Option<egress::CallerKey>,
     /// The request as the client sent it, if a backend of this node accepts its API. The router passes it only to such
     /// a backend, which forwards it; the other fields are then the node's reading of it.
     #[serde(skip)]
@@ -436,6 +441,10 @@ pub struct GenerationResult {
     pub cached_tokens: Option<usize>,
     /// Number of generated tokens.
     pub completion_tokens: usize,
+    /// The parts of the token counts that a provider prices separately.
+    pub usage_details: UsageDetails,
+    /// What a provider charges for the answer, if that is known. Set by the router.
+    pub cost: Option<Box<AnswerCost>>,
     /// Whether the prompt or completion token count is an estimate, because the backend did not report it.
     pub is_estimated: bool,
     /// Name and build of the inference engine, if known. At temperature 0, the same engine and model reproduce the
@@ -591,6 +600,8 @@ pub struct ModelInfo {
     pub request_kinds: Vec<InferenceRequestKind>,
     /// Memory that the model takes, and the time at which it will be unloaded.
     pub footprint: ModelMemoryFootprint,
+    /// Whether requests for it can leave the owner's network. Set by the router.
+    pub is_external: bool,
     /// Whether this is the demo model, which answers only if no other model can.
     pub is_demo: bool,
     /// Time at which the backend last listed this model, in Unix milliseconds.
@@ -602,6 +613,30 @@ pub struct ModelInfo {
 }
 
 impl ModelInfo {
+    /// Returns what can be assumed of a chat model that a provider does not list. It has no name yet.
+    pub fn unlisted() -> Self {
+        Self {
+            name: String::new(),
+            aliases: Vec::new(),
+            tier: Tier::Pool,
+            backend: String::new(),
+            parameters: None,
+            quantization: None,
+            context_length: None,
+            is_available: true,
+            is_loaded: false,
+            supports_tools: true,
+            supports_images: true,
+            request_kinds: vec![InferenceRequestKind::Chat],
+            footprint: ModelMemoryFootprint::default(),
+            is_external: true,
+            is_demo: false,
+            last_seen_ms: 0,
+            note: None,
+            backend_parallel: None,
+        }
+    }
+
     /// Whether the model only embeds or reranks, and so cannot generate text.
     pub fn is_encoder(&self) -> bool {
         !self.request_kinds.is_empty()

@@ -8,6 +8,7 @@ mod budget;
 mod key;
 mod lease;
 mod receipt;
+mod spending;
 pub mod tax;
 
 use std::ops::{Add, AddAssign, Neg};
@@ -25,6 +26,10 @@ pub use key::{
 pub use lease::{LeasedTokensByDayAndAccount, QuotaUpdate, ReplicaUsageReport};
 pub use receipt::UsageReceipt;
 use serde::{Deserialize, Serialize};
+pub use spending::{
+    BudgetPeriod, BudgetStatus, CostEstimate, NODE_SCOPE, SpendingLimits, SpendingReservation, Usd,
+    days_of_month, format_day,
+};
 use utoipa::ToSchema;
 
 use crate::rate::ClientIdentity;
@@ -38,8 +43,10 @@ pub const ANONYMOUS_CLIENT_ID: &str = "anonymous";
 
 /// Name of the account that balances the double-entry usage ledger: all usage debited to a client is credited here.
 pub const SUPPLY_ACCOUNT: &str = "supply";
-/// Name of this machine, including its model servers, in usage ledger entries.
+/// Name of this machine, including its own model servers, in usage ledger entries.
 pub const LOCAL_MACHINE: &str = "local";
+/// Prefix of an external model server's name as a serving machine in the usage ledger.
+pub const PROVIDER_PREFIX: &str = "provider:";
 /// Prefix of a federation member's name in the usage ledger, both as an account and as a serving machine.
 pub const MEMBER_PREFIX: &str = "member:";
 /// Special value of a usage ledger entry's `day`, which marks the entry as the all-time total between this node and one
@@ -75,6 +82,19 @@ pub struct UsageCounters {
     pub output_tokens: i64,
     /// Time spent on inference, in milliseconds.
     pub engine_ms: i64,
+    /// Cost at cloud providers, in billionths of a US dollar; absent if 0. Includes what running requests have
+    /// reserved from a budget.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    #[schema(required = false)]
+    pub cost_nanousd: i64,
+    /// Requests to cloud providers whose price is unknown, and so not in the cost; absent if 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    #[schema(required = false)]
+    pub unpriced_requests: i64,
+}
+
+fn is_zero(count: &i64) -> bool {
+    *count == 0
 }
 
 impl UsageCounters {
@@ -110,6 +130,7 @@ impl UsageCounters {
             .all(|(own, other)| own >= other)
     }
 
+    /// Returns the counters that members exchange in receipts, which leave out money.
     fn to_counter_array(self) -> [i64; 5] {
         [self.requests, self.input_tokens, self.cached_tokens, self.output_tokens, self.engine_ms]
     }
@@ -117,7 +138,11 @@ impl UsageCounters {
     fn from_counter_array(
         [requests, input_tokens, cached_tokens, output_tokens, engine_ms]: [i64; 5],
     ) -> Self {
-        Self { requests, input_tokens, cached_tokens, output_tokens, engine_ms }
+        Self { requests, input_tokens, cached_tokens, output_tokens, engine_ms, ..Self::default() }
+    }
+
+    fn without_cost(self) -> Self {
+        Self::from_counter_array(self.to_counter_array())
     }
 }
 
@@ -125,9 +150,13 @@ impl Add for UsageCounters {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self::from_counter_array(std::array::from_fn(|index| {
-            self.to_counter_array()[index].saturating_add(other.to_counter_array()[index])
-        }))
+        Self {
+            cost_nanousd: self.cost_nanousd.saturating_add(other.cost_nanousd),
+            unpriced_requests: self.unpriced_requests.saturating_add(other.unpriced_requests),
+            ..Self::from_counter_array(std::array::from_fn(|index| {
+                self.to_counter_array()[index].saturating_add(other.to_counter_array()[index])
+            }))
+        }
     }
 }
 
@@ -141,7 +170,11 @@ impl Neg for UsageCounters {
     type Output = Self;
 
     fn neg(self) -> Self {
-        Self::from_counter_array(self.to_counter_array().map(i64::saturating_neg))
+        Self {
+            cost_nanousd: self.cost_nanousd.saturating_neg(),
+            unpriced_requests: self.unpriced_requests.saturating_neg(),
+            ..Self::from_counter_array(self.to_counter_array().map(i64::saturating_neg))
+        }
     }
 }
 
@@ -154,7 +187,8 @@ pub struct LedgerEntry {
     /// Account name: [`OWNER_ACCOUNT`], `key:NAME`, a [subaccount](Account::ledger_subaccount), `agent:NAME`, a
     /// [member](member_account_name), or [`SUPPLY_ACCOUNT`].
     pub account: String,
-    /// Machine that served the request: [`LOCAL_MACHINE`] for this node, or the ledger name of a federation member.
+    /// Machine that served the request: [`LOCAL_MACHINE`] for this node, or the ledger name of a federation member or a
+    /// provider.
     pub machine: String,
     /// Model name; empty in [`ALL_TIME`] totals.
     pub model: String,
@@ -208,11 +242,15 @@ impl LedgerEntry {
     /// total if a federation member is involved.
     pub fn to_double_entries(&self) -> impl Iterator<Item = Self> {
         let is_member_account = self.account.starts_with(MEMBER_PREFIX);
-        let total = (is_member_account || self.machine != LOCAL_MACHINE).then(|| Self {
+        // What a member gets from this node's provider, it gets from this node.
+        let machine =
+            if self.machine.starts_with(PROVIDER_PREFIX) { LOCAL_MACHINE } else { &self.machine };
+        let total = (is_member_account || machine != LOCAL_MACHINE).then(|| Self {
             day: ALL_TIME,
+            machine: machine.to_owned(),
+            usage: self.usage.without_cost(),
             account: if is_member_account { &self.account } else { OWNER_ACCOUNT }.to_owned(),
             model: String::new(),
-            ..self.clone()
         });
         let credit = |debit: &Self| Self {
             account: SUPPLY_ACCOUNT.to_owned(),

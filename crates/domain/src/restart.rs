@@ -34,14 +34,14 @@ pub enum ChildState {
     BackingOff,
     /// The child restarted too often, and is now retried only at a long fixed interval.
     Failed,
-    /// The child has ended for good, because its supervision group is terminating.
+    /// The child has ended for good, because it was removed or its supervision group is terminating.
     Done,
 }
 
 /// Input event of a [`RestartStateMachine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SupervisionGroupEvent {
-    /// Starts the supervisor's group of child actors.
+    /// Starts the children that have not started yet.
     Begin,
     /// A child started successfully.
     Started {
@@ -63,6 +63,11 @@ pub enum SupervisionGroupEvent {
         child: usize,
         /// Generation (start counter) of the child instance that exited before the delay.
         generation: u64,
+    },
+    /// Stops a child for good, while its siblings keep running. Ignored while the child is starting.
+    Remove {
+        /// Index of the child.
+        child: usize,
     },
     /// Shuts down the supervisor's group of child actors.
     Shutdown,
@@ -134,9 +139,26 @@ struct ChildRestartState {
     awaits_first_start: bool,
     /// Whether the child is queued to be stopped in the ordered shutdown.
     must_stop: bool,
+    /// Whether the child is not restarted when it exits.
+    is_removed: bool,
 }
 
 impl ChildRestartState {
+    fn new(policy: ChildRestartPolicy, generation: u64) -> Self {
+        Self {
+            policy,
+            state: ChildState::Idle,
+            generation,
+            budget: RestartBudget::new(policy.intensity),
+            quick_failures: 0,
+            failed_starts: 0,
+            on_probation: false,
+            awaits_first_start: true,
+            must_stop: false,
+            is_removed: false,
+        }
+    }
+
     fn is_alive(&self) -> bool {
         matches!(
             self.state,
@@ -171,17 +193,9 @@ impl RestartStateMachine {
         policy: SupervisorRestartPolicy,
         children: impl IntoIterator<Item = (ChildRestartPolicy, u64)>,
     ) -> Self {
-        let states = children.into_iter().map(|(policy, generation)| ChildRestartState {
-            policy,
-            state: ChildState::Idle,
-            generation,
-            budget: RestartBudget::new(policy.intensity),
-            quick_failures: 0,
-            failed_starts: 0,
-            on_probation: false,
-            awaits_first_start: true,
-            must_stop: false,
-        });
+        let states = children
+            .into_iter()
+            .map(|(policy, generation)| ChildRestartState::new(policy, generation));
         Self {
             policy,
             children: states.collect(),
@@ -189,6 +203,26 @@ impl RestartStateMachine {
             phase: SupervisorPhase::Up,
             has_reported_ready: false,
         }
+    }
+
+    /// Adds a child, which the next event starts, and returns its index: that of a removed child, or else the next.
+    /// Returns `None` if the group is terminating.
+    pub fn add_child(&mut self, policy: ChildRestartPolicy, generation: u64) -> Option<usize> {
+        if self.is_stopping_or_stopped() {
+            return None;
+        }
+        let entry = ChildRestartState::new(policy, generation);
+        let free = self.children.iter().position(|it| it.state == ChildState::Done);
+        match free {
+            Some(child) => self.children[child] = entry,
+            None => self.children.push(entry),
+        }
+        Some(free.unwrap_or(self.children.len() - 1))
+    }
+
+    /// Whether a child has been removed, even if it is still stopping.
+    pub fn is_removed(&self, child: usize) -> bool {
+        self.children.get(child).is_some_and(|entry| entry.is_removed)
     }
 
     /// Lifecycle state of a child; `None` for an unknown index.
@@ -230,10 +264,23 @@ impl RestartStateMachine {
             SupervisionGroupEvent::Elapsed { child, generation } => {
                 self.on_restart_delay_elapsed(child, generation)
             }
+            SupervisionGroupEvent::Remove { child } => self.remove_child(child),
             SupervisionGroupEvent::Shutdown => self.begin_termination(GroupExitReason::Shutdown),
         }
         self.emit_pending_stops_and_starts(&mut actions);
         actions
+    }
+
+    fn remove_child(&mut self, child: usize) {
+        // A start that is under way would report to the next child with this index.
+        let entry = self.children.get_mut(child).filter(|it| it.state != ChildState::Starting);
+        let Some(entry) = entry else { return };
+        entry.is_removed = true;
+        match entry.state {
+            ChildState::Running { .. } => entry.must_stop = true,
+            ChildState::Stopping => {}
+            _ => entry.state = ChildState::Done,
+        }
     }
 
     fn child_if_generation_matches(
@@ -282,7 +329,7 @@ impl RestartStateMachine {
         else {
             return;
         };
-        if is_ending {
+        if is_ending || entry.is_removed {
             entry.state = ChildState::Done;
             entry.must_stop = false;
             return;

@@ -97,6 +97,12 @@ pub struct AnswerPayload {
     /// Backends that were tried, in order; omitted if the node's own engine answered on the first attempt.
     #[serde(skip_serializing_if = "is_default")]
     pub attempts: Vec<BackendAttemptSummary>,
+    /// Models of the requested alias that were passed over, in order.
+    #[serde(skip_serializing_if = "is_default")]
+    pub fallbacks: Vec<ModelFallback>,
+    /// What a cloud provider charges for the answer; omitted for other backends, and if the price is unknown.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cost: Option<AnswerCost>,
     /// Generated text; omitted for a refusal.
     #[serde(skip_serializing_if = "is_default")]
     pub text: Option<String>,
@@ -240,6 +246,42 @@ pub struct SignedToolCall {
     pub id: String,
     /// Tool name.
     pub name: String,
+}
+
+/// A model of a fallback chain that did not answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ModelFallback {
+    /// Model name, as the alias has it.
+    pub model: String,
+    /// `unavailable`, `rate_limited`, `wait`, `budget`, `context_length`, `unsupported`, `rejected`, `unknown_model`,
+    /// `not_allowed` (it is external), or `conversation` (another model answered the last turn).
+    pub reason: String,
+}
+
+/// Cost of one answer at a provider, with the prices used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AnswerCost {
+    /// Total, in billionths of a US dollar.
+    pub nanousd: u64,
+    /// `provider` if it reported the total, `config` for a price in `inference.prices`, or else the entry of the
+    /// price table, as `table:PROVIDER/MODEL`.
+    pub source: String,
+    /// The charges that add up to the total; absent if the provider reported it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub items: Vec<CostItem>,
+}
+
+/// One charge of an answer. No token is in two of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CostItem {
+    /// `input`, `cache_read`, `cache_write`, `cache_write_1h`, `input_audio`, `output`, `reasoning` or `output_audio`
+    /// for tokens; `web_search` or `request`.
+    pub unit: String,
+    /// Number of units.
+    pub count: u64,
+    /// Price of a million units, in billionths of a US dollar.
+    pub nanousd_per_million: u64,
 }
 
 /// One attempt to serve the request on a backend.

@@ -12,6 +12,7 @@ pub use self::parts::{Part, visit_parts};
 pub use self::reader::{AnswerReader, ReadError, arguments_text};
 pub use self::writer::EventWriter;
 use crate::tool_calls::ClientToolCall;
+use crate::usage::UsageDetails;
 
 /// A server-sent event of a provider.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +111,8 @@ pub struct AnswerSummary {
     pub cached_tokens: Option<u64>,
     /// Output tokens, including reasoning.
     pub output_tokens: Option<u64>,
+    /// The parts of the usage that have a price of their own.
+    pub usage_details: UsageDetails,
     /// Calls of tools that the client runs, in order.
     pub tool_calls: Vec<ClientToolCall>,
     /// The signed or encrypted reasoning, in the provider's form. Empty if the answer is kept for the client.

@@ -18,6 +18,8 @@ pub struct ProviderError {
     pub fields: Map<String, Value>,
     /// The provider's `Retry-After`.
     pub retry_after: Option<Duration>,
+    /// Whether the request was sent with the caller's own API key.
+    pub has_callers_key: bool,
 }
 
 impl ProviderError {
@@ -86,7 +88,7 @@ impl fmt::Display for ProviderError {
         let Self { backend, status, message, .. } = self;
         match status {
             // Otherwise clients would look for the fault in their own key.
-            401..=403 => write!(
+            401..=403 if !self.has_callers_key => write!(
                 f,
                 "{backend} refused the node's account with status {status}, which the node's owner has to fix: {message}"
             ),

@@ -20,6 +20,7 @@ pub mod opaque;
 pub mod request;
 pub mod strings;
 pub mod tool_calls;
+pub mod usage;
 
 /// An API in which requests can be forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

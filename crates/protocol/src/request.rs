@@ -38,6 +38,13 @@ pub const DENIED_FIELDS: [&str; 13] = [
     "extra_headers",
 ];
 
+/// Types of the content parts that hold an image.
+const IMAGE_TYPES: [&str; 4] = ["image", "image_url", "input_image", "computer_screenshot"];
+
+/// Types of the content parts that hold any other file.
+const FILE_TYPES: [&str; 7] =
+    ["file", "input_file", "document", "document_url", "input_audio", "audio_url", "video_url"];
+
 /// A request in the JSON of its API.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientRequest {
@@ -207,9 +214,27 @@ impl ClientRequest {
 
     /// Replaces each image with the text `note`.
     pub fn replace_images(&mut self, note: &str) {
-        let is_image =
-            |part: &Value| ["image", "image_url", "input_image"].contains(&type_of(part));
-        self.replace_parts(&mut |part| is_image(part).then(|| note.to_owned()));
+        self.replace_parts(&mut |part| {
+            IMAGE_TYPES.contains(&type_of(part)).then(|| note.to_owned())
+        });
+    }
+
+    /// Counts the images and the other files (documents, sound, video), whether embedded or linked.
+    pub fn count_images_and_files(&self) -> (usize, usize) {
+        let (mut images, mut files) = (0, 0);
+        let mut stack: Vec<&Value> = [self.field("messages"), self.field("input")].into();
+        while let Some(value) = stack.pop() {
+            match value {
+                _ if IMAGE_TYPES.contains(&type_of(value)) => images += 1,
+                _ if FILE_TYPES.contains(&type_of(value)) => files += 1,
+                Value::Array(items) => stack.extend(items),
+                Value::Object(fields) => {
+                    stack.extend(["content", "output"].iter().filter_map(|it| fields.get(*it)))
+                }
+                _ => {}
+            }
+        }
+        (images, files)
     }
 
     /// Replaces each content part for which `to_text` returns a text.

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use bizra_domain::ledger::{
     ALL_TIME, Account, ApiKeyRegistry, LOCAL_MACHINE, LedgerEntry, OWNER_ACCOUNT, RETENTION_DAYS,
-    UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
+    UsageCounters, UsageReceipt, days_of_month, member_account_name, utc_days_since_epoch,
 };
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
@@ -108,7 +108,7 @@ impl Store {
         async { queued?.await.map_err(|_| StoreError::Closed)?.map(drop) }
     }
 
-    /// Reads the accounts and today's usage. Blocks on disk I/O.
+    /// Reads the accounts and this month's usage. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -122,7 +122,8 @@ impl Store {
                 self.enqueue_account_write(account);
             }
         }
-        let usage = self.usage_totals(utc_days_since_epoch(now_ms))?;
+        let days = days_of_month(utc_days_since_epoch(now_ms)).filter(|it| *it != ALL_TIME);
+        let usage = days.map(|day| self.usage_totals(day)).collect::<Result<Vec<_>, _>>()?.concat();
         Ok(ApiKeyRegistry::new(accounts, &usage, now_ms))
     }
 

@@ -62,6 +62,12 @@ pub enum CliError {
         /// Error body sent by the node.
         body: Value,
     },
+    /// A check that the command made itself failed.
+    #[error("{}", error_body_message(body))]
+    Failed {
+        /// `error` and `code`, as in a response of the node.
+        body: Value,
+    },
     /// An upload ended with an error event.
     #[error("{}", error_body_message(body))]
     UploadFailed {
@@ -142,6 +148,7 @@ impl CliError {
             Self::NoToken(_) | Self::Token(_) => 1,
             Self::UntrustedCertificate { .. }
             | Self::StreamInterrupted { .. }
+            | Self::Failed { .. }
             | Self::UploadFailed { .. } => 1,
             Self::Models(_) | Self::Store(_) => 1,
         }
@@ -152,6 +159,7 @@ impl CliError {
         match self {
             Self::ErrorResponse { body, .. }
             | Self::StreamInterrupted { body }
+            | Self::Failed { body }
             | Self::UploadFailed { body } => body["code"].as_str().unwrap_or("REFUSED"),
             Self::Models(_) => "MODELS_FAILED",
             Self::Store(_) => "STORE",

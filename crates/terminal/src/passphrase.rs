@@ -93,8 +93,15 @@ pub fn read_new_passphrase(
     Ok(first)
 }
 
-/// Prompts for a passphrase on the terminal, without echo.
 fn prompt_for_passphrase(prompt: &str) -> Result<Passphrase, CliError> {
+    Passphrase::new(prompt_for_secret(prompt)?).map_err(|error| CliError::Usage(error.to_string()))
+}
+
+/// Prompts for one line on the terminal, without echo.
+///
+/// # Errors
+/// If the terminal cannot be used, or the line is not UTF-8.
+pub fn prompt_for_secret(prompt: &str) -> Result<Zeroizing<String>, CliError> {
     let line = {
         // Disable echo before prompting, or input that arrives at once would be echoed or discarded.
         let _no_echo = NoEchoGuard::start().map_err(std::io::Error::from)?;
@@ -108,7 +115,7 @@ fn prompt_for_passphrase(prompt: &str) -> Result<Passphrase, CliError> {
         drop(Zeroizing::new(error.into_bytes()));
         CliError::Usage("the passphrase must be valid UTF-8".to_owned())
     })?;
-    Passphrase::new(Zeroizing::new(text)).map_err(|error| CliError::Usage(error.to_string()))
+    Ok(Zeroizing::new(text))
 }
 
 /// Reads one line unbuffered, so that no buffer keeps a copy. Handles the editing keys itself, since the terminal is in

@@ -115,6 +115,12 @@ impl EdgeBackend {
         Self { events: Some(events.clone()), meter: metrics.prompt_cache_meter(), ..self }
     }
 
+    /// Applies the per-model settings of `config`. A model whose engine they concern is loaded anew once its running
+    /// requests have finished.
+    pub fn set_model_settings(&self, config: &bizra_config::EdgeConfig) {
+        self.shared.config.set(config.clone());
+    }
+
     /// Subscribes to the load of the backend's queue.
     pub fn subscribe_to_load(&self) -> QueueLoad {
         QueueLoad {
@@ -420,6 +426,7 @@ impl ModelCache {
             supports_images,
             request_kinds,
             footprint,
+            is_external: false,
             is_demo,
             last_seen_ms: clock::now_unsigned_ms(),
             note: match load_status {

@@ -1,16 +1,19 @@
 //! Backend actor for an external model server. The HTTP clients are in `bizra_backends::model_server`.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bizra_backends::anthropic;
 use bizra_backends::model_server::balancer::{
-    AssignedInstance, DnsDiscovery, HostResolver, INSTANCES_MAX, InstanceBalancer, SystemResolver,
+    AssignedInstance, DnsDiscovery, HostResolver, INSTANCES_MAX, InstanceBalancer,
 };
+use bizra_backends::model_server::catalog::ModelCatalog;
 use bizra_backends::model_server::configured::{ConfiguredServer, ServerConfigError};
 use bizra_backends::model_server::{ModelServer, ServerKind};
-use bizra_backends::upstream::{Exchange, record_exchange, with_client_headers};
+use bizra_backends::openai::models::unlisted_model;
+use bizra_backends::upstream::{Exchange, record_exchange, with_caller_key, with_client_headers};
 use bizra_backends::upstream::{ServerModelInfo, enabled_request_kinds};
 use bizra_config::ModelServerHeaders;
 use bizra_config::secrets::redact_value;
@@ -71,6 +74,7 @@ pub struct RemoteBackend {
     server: Arc<ModelServer>,
     settings: Arc<RemoteBackendSettings>,
     headers: Arc<ModelServerHeaders>,
+    catalog: Arc<ModelCatalog>,
     discovery: Option<Arc<DnsDiscovery>>,
     balancer: Arc<InstanceBalancer>,
     last_probe: Arc<watch::Sender<HealthProbeResult>>,
@@ -108,6 +112,8 @@ enum ServerReachability {
         reason: String,
         /// Whether the probe timed out, as opposed to being refused.
         is_timeout: bool,
+        /// Whether no connection came about. Otherwise only the model list may be broken.
+        is_down: bool,
     },
 }
 
@@ -125,6 +131,7 @@ impl RemoteBackend {
             balancer: Arc::new(InstanceBalancer::new(&server, settings.parallel, None)),
             server: Arc::new(server),
             headers: Arc::default(),
+            catalog: Arc::default(),
             discovery: None,
             settings: Arc::new(settings),
             last_probe: Arc::new(watch::Sender::new(HealthProbeResult::default())),
@@ -134,23 +141,10 @@ impl RemoteBackend {
         }
     }
 
-    /// Creates a backend for every configured model server.
-    ///
-    /// # Errors
-    /// If an API key file is unusable or a URL is invalid.
-    pub fn all_from_config(
-        config: &bizra_config::InferenceConfig,
-    ) -> Result<Vec<Self>, ServerConfigError> {
-        ConfiguredServer::all_from_config(config)
-            .into_iter()
-            .map(|it| Self::from_config(it, Arc::new(SystemResolver)))
-            .collect()
-    }
-
     /// Creates a backend for one configured server. `resolver` is used if it has `dns_discovery`.
     ///
     /// # Errors
-    /// As [`Self::all_from_config`].
+    /// If its API key file is unusable or its URL is invalid.
     pub fn from_config(
         configured: ConfiguredServer,
         resolver: Arc<dyn HostResolver>,
@@ -161,6 +155,7 @@ impl RemoteBackend {
             .dns_discovery
             .then(|| Arc::new(DnsDiscovery { server: configured.clone(), resolver }));
         let tier = configured.tier();
+        let catalog = Arc::new(configured.catalog());
         let is_shared = configured.is_shared_with_peers();
         let ConfiguredServer { name, section, config, .. } = configured;
         let settings = RemoteBackendSettings {
@@ -173,7 +168,12 @@ impl RemoteBackend {
             probe_interval: Duration::from_secs(config.probe_seconds),
             section,
         };
-        Ok(Self { headers: Arc::new(config.headers), discovery, ..Self::new(server, settings) })
+        Ok(Self {
+            headers: Arc::new(config.headers),
+            catalog,
+            discovery,
+            ..Self::new(server, settings)
+        })
     }
 
     /// Persists the server's model list in `store`, so that it is known even if the server is down at startup. Without
@@ -200,7 +200,8 @@ impl RemoteBackend {
             request_kinds: enabled_request_kinds(&[(InferenceRequestKind::Chat, true)]),
             ..ServerModelInfo::default()
         });
-        let probe = HealthProbeResult { models: models.collect(), ..HealthProbeResult::default() };
+        let models = self.catalog.offered_models(models.collect()).into();
+        let probe = HealthProbeResult { models, ..HealthProbeResult::default() };
         Ok(Self {
             balancer: Arc::new(InstanceBalancer::new(
                 &self.server,
@@ -286,7 +287,12 @@ impl RemoteBackend {
 
     async fn probe(&self) {
         let previous = self.last_probe.borrow().clone();
-        let probe = match self.balancer.probe(&previous.models).await {
+        let listing = match self.balancer.probe(&previous.models).await {
+            // What it has listed before stays, or a passing error would make its models unknown.
+            Err(error) if self.catalog.means_no_list(&error) => Ok(previous.models.to_vec()),
+            listing => listing,
+        };
+        let probe = match listing.map(|it| self.catalog.offered_models(it)) {
             Ok(models) => {
                 if previous.reachability != ServerReachability::Reachable {
                     let (url, models) = (self.masked_url(), models.len());
@@ -307,6 +313,7 @@ impl RemoteBackend {
                     reachability: ServerReachability::Unreachable {
                         reason: error.to_string(),
                         is_timeout: matches!(error, ServerError::ResponseTimeout(_)),
+                        is_down: matches!(error, ServerError::Unreachable(_)),
                     },
                     ..previous
                 }
@@ -329,11 +336,20 @@ impl RemoteBackend {
         &self,
         request: &InferenceRequest,
         probe: &'s HealthProbeResult,
-    ) -> Result<&'s ServerModelInfo, BackendError> {
-        if let ServerReachability::Unreachable { reason, .. } = &probe.reachability {
+    ) -> Result<Cow<'s, ServerModelInfo>, BackendError> {
+        let is_declared = |name: &str| request.backend.is_some() || self.catalog.declares(name);
+        if let ServerReachability::Unreachable { reason, is_down, .. } = &probe.reachability {
             // Probe now, so that a retrying client finds the server as soon as it is back.
             self.probe_now.notify_one();
-            return Err(BackendError::Unavailable(self.unreachable_message(reason)));
+            // A provider's list may be slow or forbidden while it answers, and its own error says more than ours.
+            let is_known =
+                |name: &str| is_declared(name) || probe.models.iter().any(|it| it.name == name);
+            if *is_down
+                || !self.catalog.is_external
+                || !request.model.as_deref().is_some_and(is_known)
+            {
+                return Err(BackendError::Unavailable(self.unreachable_message(reason)));
+            }
         }
         // The router redacts for a cloud model only if the request names it.
         let allows_cloud_models = request.is_outbound || self.server.kind() != ServerKind::Ollama;
@@ -345,7 +361,11 @@ impl RemoteBackend {
             exact.or_else(|| models().find(|model| is_same_model(&model.name, name)))
         };
         if let Some(requested) = request.model.as_deref() {
-            return find_by_name(requested).ok_or_else(|| unknown_model_error(requested, probe));
+            let is_allowed =
+                is_declared(requested) && (allows_cloud_models || !is_cloud_model(requested));
+            let unlisted = || is_allowed.then(|| Cow::Owned(unlisted_model(requested)));
+            let model = find_by_name(requested).map(Cow::Borrowed).or_else(unlisted);
+            return model.ok_or_else(|| unknown_model_error(requested, probe));
         }
         let section = &self.settings.section;
         let (has_tools, has_images) = (request.tools.is_some(), request.has_images());
@@ -378,7 +398,7 @@ impl RemoteBackend {
                 .find(|model| model.supports(InferenceRequestKind::Chat))
                 .ok_or_else(|| "has no chat model; pull one".to_owned()),
         };
-        chosen.map_err(|reason| {
+        chosen.map(Cow::Borrowed).map_err(|reason| {
             BackendError::Unavailable(format!("{} {reason}", self.server_description()))
         })
     }
@@ -579,7 +599,14 @@ impl RemoteBackend {
     ) -> Result<GenerationResult, BackendError> {
         let started_at = Instant::now();
         let probe = self.latest_health_probe_result().await;
-        let model = self.select_model(&request, &probe)?;
+        let model = &*self.select_model(&request, &probe)?;
+        if self.catalog.forwards_key && request.caller_key.is_none() {
+            let reason = format!(
+                "{} takes the caller's own API key; send it in x-api-key or Authorization, and a key of this node in the other. Subscription logins do not work",
+                self.name()
+            );
+            return Err(BackendError::Unsupported { field: "model", reason });
+        }
         self.check_capabilities(&request, model)?;
         let issuer = self.reasoning_issuer(&model.name);
         request.retain_reasoning_state(|it| it.issuer == issuer);
@@ -790,9 +817,10 @@ impl RemoteBackend {
         let is_ollama = self.server.kind() == ServerKind::Ollama;
         let to_model_info = |model: &ServerModelInfo| ModelInfo {
             backend_parallel,
+            is_external: false,
             is_demo: false,
             name: model.name.clone(),
-            aliases: Vec::new(),
+            aliases: self.catalog.aliases(&model.name),
             tier: if is_ollama && is_cloud_model(&model.name) { Tier::Pool } else { self.tier() },
             backend: self.name().to_owned(),
             parameters: model.parameters,
@@ -904,7 +932,9 @@ impl Actor for RemoteBackend {
                 let (name, reply_deadline) = (self.name().to_owned(), context.deadline());
                 context.spawn(async move {
                     let is_outbound = request.is_outbound;
+                    let (kind, key) = (backend.server.kind(), request.caller_key.clone());
                     let generate = Box::pin(backend.generate(*request, chunks.clone(), deadline));
+                    let generate = with_caller_key(kind, key, generate);
                     let work = async {
                         if !is_outbound {
                             return generate.await;

@@ -10,7 +10,9 @@ use bizra_domain::inference::{
 };
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_os::clock;
-use bizra_proof::answer::{AnswerPart, AnswerPayload, EgressRecord, INFERENCE, REFUSAL};
+use bizra_proof::answer::{
+    AnswerPart, AnswerPayload, EgressRecord, INFERENCE, ModelFallback, REFUSAL,
+};
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId};
 use bizra_proof::json::JsonText;
@@ -40,6 +42,7 @@ pub(super) struct AnswerRoute<'a> {
     pub(super) tier: Tier,
     pub(super) is_degraded: bool,
     pub(super) attempts: &'a [BackendAttempt],
+    pub(super) fallbacks: Vec<ModelFallback>,
     /// Segments of the answer, each with its backend; several if it was continued after an interruption.
     pub(super) segments: &'a [AnswerSegment],
 }
@@ -81,6 +84,7 @@ impl AnswerEnvelopeInputs<'_> {
             requested_tier: request.tier.map(|it| it.to_string()),
             degraded: route.is_degraded,
             attempts: route.attempts.iter().filter(|_| !is_direct).map(Into::into).collect(),
+            fallbacks: route.fallbacks.clone(),
             text: Some(generated.text.clone()),
             tool_calls: generated.tool_calls.iter().map(Into::into).collect(),
             token_texts: if has_tokens { generated.token_texts.clone() } else { Vec::new() },
@@ -130,6 +134,7 @@ impl AnswerEnvelopeInputs<'_> {
             request_id: self.request_id.to_owned(),
             model: generated.model.clone(),
             served_model: generated.served_model.clone(),
+            cost: generated.cost.as_deref().cloned(),
             egress: self.egress.iter().map(salted).collect(),
             source_hashes: request
                 .source_texts

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bizra_domain::inference::affinity::ConversationPrefixHash;
@@ -27,11 +28,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{Instrument, Span, debug, info};
 
+use crate::actors::inference_router::billing::ProviderBill;
 use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::pool::{
     AdmissionRejection, BackendCallPermit, BackendPool, CircuitBreakerSelector,
 };
-use crate::actors::inference_router::{BackendAddr, NAME, RouterService};
+use crate::actors::inference_router::{BackendAddr, NAME, RouterService, ServerRules};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::backend::QueueStatus;
@@ -41,6 +43,9 @@ use crate::trace;
 
 /// Retry delay suggested to the caller when all backends are busy and no estimate is available.
 pub(super) const BUSY_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Longest backoff before a retry while another model could answer instead.
+const FALLBACK_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum chunks buffered for a slow caller before the backend is backpressured.
 const CHUNKS_MAX: usize = 32;
@@ -95,6 +100,10 @@ pub(super) struct BackendAttemptHistory {
     first_chunk: Option<(Instant, Duration)>,
     /// Estimated number of tokens in the chunks so far.
     output_tokens: usize,
+    /// The `max_tokens` that the last backend got because a budget in money is nearly spent.
+    pub(super) affordable_tokens: Option<usize>,
+    /// Index of the backend that gets the caller's own API key. No other gets it, since it is meant for one provider.
+    pub(super) key_recipient: Option<usize>,
 }
 
 impl BackendAttemptHistory {
@@ -149,6 +158,14 @@ pub(super) struct FailoverRunner<'r> {
     provider_error: Option<InferenceError>,
     /// Error for the last attempt that timed out.
     last_timeout_error: InferenceError,
+    /// Reason why no money could be reserved for a provider.
+    budget_error: Option<InferenceError>,
+    /// Whether another model is tried if this one fails.
+    pub(super) has_fallback: bool,
+    /// Whether a backend is known to work on the request. For one that is not streamed, that it has left the queue.
+    has_begun: Arc<AtomicBool>,
+    /// Number of attempts before this run, for other models.
+    earlier_attempts: usize,
 }
 
 impl<'r> FailoverRunner<'r> {
@@ -167,6 +184,10 @@ impl<'r> FailoverRunner<'r> {
             request,
             hold,
             meter: &router.meter,
+            budget_error: None,
+            has_fallback: false,
+            has_begun: Arc::default(),
+            earlier_attempts: history.attempts.len(),
             history,
             progress,
             generation_deadline,
@@ -216,9 +237,35 @@ impl<'r> FailoverRunner<'r> {
         outcome
     }
 
+    /// Like [`Self::run`], but returns `None` if no backend has begun to answer within `wait`.
+    pub(super) async fn run_unless_slow(
+        &mut self,
+        steps: &[RouteStep],
+        wait: Option<Duration>,
+    ) -> Option<Result<(Tier, GenerationResult), InferenceError>> {
+        let Some(wait) = wait.filter(|_| !self.history.has_streamed()) else {
+            return Some(self.run(steps).await);
+        };
+        let has_begun = Arc::clone(&self.has_begun);
+        let mut run = Box::pin(self.run(steps));
+        match tokio::time::timeout(wait, &mut run).await {
+            Ok(outcome) => Some(outcome),
+            Err(_) if has_begun.load(Ordering::Relaxed) => Some(run.await),
+            Err(_) => None,
+        }
+    }
+
     /// Returns the tier in which the backend at `backend_index` serves this request.
     fn tier(&self, backend_index: usize) -> Tier {
         self.pool.backends()[backend_index].serving_tier(self.request)
+    }
+
+    /// Returns the rules of the backend at `backend_index`, if it is a provider for this request.
+    fn provider(&self, backend_index: usize) -> Option<&'r ServerRules> {
+        let backend = &self.pool.backends()[backend_index];
+        self.pool
+            .server_rules(backend)
+            .filter(|_| self.router.external_destination(backend, self.request).is_some())
     }
 
     fn can_resume_stream(&self) -> bool {
@@ -430,6 +477,8 @@ impl<'r> FailoverRunner<'r> {
                 rules.retry_delay(error, retries_so_far, clock::random_fraction(), remaining)?,
             ))
         });
+        let delays =
+            delays.filter(|(_, delay)| !self.has_fallback || *delay <= FALLBACK_BACKOFF_MAX);
         delays.min_by_key(|(_, delay)| *delay)
     }
 
@@ -462,6 +511,22 @@ impl<'r> FailoverRunner<'r> {
                 let _ = progress.try_send(GenerationProgress::Queued(position));
             }
         };
+        // Before the permit, so that a request that waits for money holds no slot.
+        let mut bill = None;
+        if let Some(server) = self.provider(backend_index).filter(|it| !it.catalog.forwards_key) {
+            let reserved = tokio::select! {
+                biased;
+                () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
+                reserved = Box::pin(ProviderBill::reserve(server, self.request, self.hold)) => reserved,
+            };
+            match reserved {
+                Ok(reserved) => bill = Some(Box::new(reserved)),
+                Err(error) => {
+                    self.budget_error = Some(error);
+                    return Ok(None);
+                }
+            }
+        }
         let admission = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
@@ -478,8 +543,12 @@ impl<'r> FailoverRunner<'r> {
         let outcome = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            outcome = self.call_backend(backend_index, permit) => outcome,
+            outcome = self.call_backend(backend_index, permit, bill.as_deref_mut()) => outcome,
         };
+        self.history.affordable_tokens = bill.as_ref().and_then(|it| it.affordable_tokens);
+        if let Some(bill) = bill {
+            Box::pin(bill.settle()).await;
+        }
         match outcome {
             Ok(generated) => Ok(Some((self.tier(backend_index), generated))),
             Err(error) if self.history.has_streamed() => {
@@ -503,6 +572,7 @@ impl<'r> FailoverRunner<'r> {
         &mut self,
         backend_index: usize,
         permit: BackendCallPermit,
+        mut bill: Option<&mut ProviderBill<'r>>,
     ) -> Result<GenerationResult, BackendError> {
         let (pool, request) = (self.pool, self.request);
         let backend = &pool.backends()[backend_index];
@@ -519,7 +589,14 @@ impl<'r> FailoverRunner<'r> {
             let (started_at, sent_tokens) =
                 (Instant::now(), self.history.transcript.sent_prefix().tokens);
             let span = trace::backend_attempt_span(backend.addr.name(), request);
-            let answer = self.call_backend_once(backend_index, permit.has_own_queue(), &span).await;
+            let answer = self
+                .call_backend_once(
+                    backend_index,
+                    permit.has_own_queue(),
+                    bill.as_deref_mut(),
+                    &span,
+                )
+                .await;
             let is_restarting = match &answer {
                 Err(CallError::Down { .. }) => self.progress.is_some(),
                 Ok(Err(BackendError::Unavailable(_))) => {
@@ -527,7 +604,12 @@ impl<'r> FailoverRunner<'r> {
                 }
                 _ => false,
             };
-            let outcome = answer.unwrap_or_else(|error| Err(map_call_error(error)));
+            let was_aborted = matches!(answer, Err(CallError::Down { .. }));
+            let mut outcome = answer.unwrap_or_else(|error| Err(map_call_error(error)));
+            // An actor that died may have sent the request, so the estimate stands.
+            if let Some(bill) = bill.as_mut().filter(|_| !was_aborted) {
+                bill.end_call(outcome.as_mut().map_err(|it| &*it));
+            }
             let outcome_label = outcome.as_ref().map_or_else(BackendError::label, |_| "ok");
             self.log_attempt(backend_index, outcome_label, started_at.elapsed());
             trace::record_attempt(&span, outcome_label, outcome.as_ref().ok());
@@ -540,6 +622,11 @@ impl<'r> FailoverRunner<'r> {
             if matches!(&outcome, Err(BackendError::Rejected { reason, .. }) if reason.contains("seed"))
                 && request.sampling.seed.is_none()
                 && self.history.default_seed.take().is_some()
+            {
+                continue;
+            }
+            if let (Err(error), Some(bill)) = (&outcome, &mut bill)
+                && bill.withdraw_rejected_limit(request, error)
             {
                 continue;
             }
@@ -574,9 +661,10 @@ impl<'r> FailoverRunner<'r> {
         &mut self,
         backend_index: usize,
         has_own_queue: bool,
+        mut bill: Option<&mut ProviderBill<'r>>,
         span: &Span,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
-        let tier = self.tier(backend_index);
+        let (tier, provider) = (self.tier(backend_index), self.provider(backend_index));
         let Self {
             router,
             pool,
@@ -587,6 +675,7 @@ impl<'r> FailoverRunner<'r> {
             generation_deadline,
             peer_timeouts,
             ref progress,
+            ref has_begun,
             ref mut history,
             ..
         } = *self;
@@ -598,6 +687,11 @@ impl<'r> FailoverRunner<'r> {
             Box::new(history.transcript.continuation_request(request)),
         );
         next_request.original.take_if(|_| !router.forwards(backend, request));
+        let takes_key = pool.server_rules(backend).is_some_and(|it| it.catalog.forwards_key);
+        next_request.caller_key.take_if(|_| {
+            !takes_key || *history.key_recipient.get_or_insert(backend_index) != backend_index
+        });
+        let is_forwarded = next_request.original.is_some();
         let (mut next_request, mut outbound) =
             match router.redact_if_external(backend, next_request).await {
                 Ok(redacted) => redacted,
@@ -618,6 +712,9 @@ impl<'r> FailoverRunner<'r> {
             history.egress.truncate(EGRESS_RECORDS_MAX - 1);
             history.egress.push(outbound.egress.clone());
         }
+        if let Some(bill) = &mut bill {
+            bill.begin_call(&mut next_request);
+        }
         let (queue, queue_status) =
             has_own_queue.then(|| watch::channel(QueueStatus::Queued(0))).unzip();
         let generate = |sender| {
@@ -637,7 +734,8 @@ impl<'r> FailoverRunner<'r> {
                 None => generate(sender).await,
             }
         };
-        let machine = backend.addr.ledger_machine_name();
+        let machine = provider
+            .map_or_else(|| backend.addr.ledger_machine_name(), |it| it.ledger_name.clone());
         if !is_continued {
             // Drop the empty segment left by a backend that failed before its first token.
             history.transcript = StreamTranscript::default();
@@ -662,6 +760,7 @@ impl<'r> FailoverRunner<'r> {
                 history.queue_time += waited;
                 pool.meter().record_queue_time(backend.addr.name(), waited);
             }
+            has_begun.fetch_or(progress.is_none(), Ordering::Relaxed);
             let started_at = if has_own_queue { Instant::now() } else { started_at };
             // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
             let usage = |history: &BackendAttemptHistory, input_tokens: usize| {
@@ -681,7 +780,7 @@ impl<'r> FailoverRunner<'r> {
                 update_charge(history, &model, input_tokens);
             }
             let is_known = |value: &str| request.any_message_contains(value);
-            let mut has_events = false;
+            let (mut has_events, mut is_accepted) = (false, false);
             // The caller of this function detects a client disconnect.
             while let Some(chunk) = chunks.recv().await
                 && let Some(progress) = progress
@@ -746,6 +845,20 @@ impl<'r> FailoverRunner<'r> {
                         .min(request.max_tokens);
                         hold.record_output_sent(usage(history, input_tokens));
                     }
+                }
+                // A forwarded tool call has no chunks until its end.
+                let has_output = matches!(
+                    chunk,
+                    AnswerChunk::Text(_) | AnswerChunk::Reasoning(_) | AnswerChunk::Event(_)
+                );
+                let was_accepted = is_accepted;
+                is_accepted |= matches!(chunk, AnswerChunk::Producer(_));
+                has_begun.fetch_or(
+                    has_output || was_accepted || is_accepted && is_forwarded,
+                    Ordering::Relaxed,
+                );
+                if let Some(bill) = &mut bill {
+                    bill.record_chunk(&chunk, input_tokens);
                 }
                 history.transcript.push(&chunk);
                 let outgoing = match chunk {
@@ -950,7 +1063,11 @@ impl<'r> FailoverRunner<'r> {
         if let Some(error) = self.context_overflow.as_ref().or(self.provider_error.as_ref()) {
             return error.clone();
         }
-        let outcomes = || self.history.attempts.iter().map(|attempt| attempt.outcome);
+        let attempts = self.history.attempts.get(self.earlier_attempts..).unwrap_or_default();
+        if let Some(error) = self.budget_error.as_ref().filter(|_| self.retry_after.is_none()) {
+            return error.clone();
+        }
+        let outcomes = || attempts.iter().map(|attempt| attempt.outcome);
         if self.generation_deadline.is_expired() || outcomes().next_back() == Some("timeout") {
             return self.last_timeout_error.clone();
         }
@@ -961,8 +1078,7 @@ impl<'r> FailoverRunner<'r> {
             return InferenceError::Busy { wait };
         }
         // An external fallback that was refused the request's secrets does not explain why the primary one failed.
-        let has_failed =
-            self.history.attempts.iter().any(|it| it.outcome != "unable" && it.backend != "none");
+        let has_failed = attempts.iter().any(|it| it.outcome != "unable" && it.backend != "none");
         // Prefer the image error, since the router can retry without images.
         let unsupported =
             self.unsupported.iter().filter(|(field, _)| *field != "external" || !has_failed);

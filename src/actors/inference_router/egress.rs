@@ -52,7 +52,7 @@ impl RouterService {
         }
         let is_cloud = request.model.as_deref().is_some_and(|it| backend.forwards_to_cloud(it));
         let cloud = is_cloud.then(|| "ollama.com".to_owned());
-        rules.external_servers.get(backend.addr.name()).cloned().or(cloud)
+        self.pool.server_rules(backend).and_then(|it| it.external_host.clone()).or(cloud)
     }
 
     /// Redacts a request if `backend` is external.
@@ -76,7 +76,9 @@ impl RouterService {
         let (mut placeholders, mut unreadable_files) = (None, 0);
         if config.mode != RedactionMode::Allow {
             let redactor = Arc::clone(
-                self.redactor
+                self.pool
+                    .setup()
+                    .redactor
                     .as_ref()
                     .ok_or_else(|| external_error("this node cannot redact secrets"))?,
             );

@@ -1,6 +1,5 @@
 //! Cache of each backend's model list, also used as a fallback when a backend does not respond.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::actors::inference_router::pool::BackendPool;
-use crate::actors::inference_router::{BackendAddr, peer};
+use crate::actors::inference_router::{Backend, BackendAddr, peer};
 use crate::messages::addr::{CallError, Deadline};
 
 /// Timeout for a backend to list its models: slightly more than the two seconds that a health probe of a model server
@@ -30,8 +29,6 @@ const DEFAULT_MODEL_AGE_MAX: Duration = Duration::from_secs(5);
 pub(super) struct BackendModelListCache {
     pool: BackendPool,
     lists: Arc<[Mutex<CachedBackendModelList>]>,
-    /// Configured aliases, mapped to the model that each refers to.
-    aliases: Arc<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Default)]
@@ -43,23 +40,28 @@ struct CachedBackendModelList {
 }
 
 impl BackendModelListCache {
-    pub(super) fn new(pool: BackendPool, aliases: BTreeMap<String, String>) -> Self {
+    pub(super) fn new(pool: BackendPool) -> Self {
         let lists = pool.backends().iter().map(|_| Mutex::default()).collect();
-        Self { pool, lists, aliases: Arc::new(aliases) }
+        Self { pool, lists }
     }
 
-    fn with_aliases(&self, mut models: Vec<ModelInfo>) -> Vec<ModelInfo> {
-        for (alias, target) in self.aliases.iter() {
-            let name = find_model(&models, target).map(|it| it.name.clone());
-            if let Some(model) = models.iter_mut().find(|it| Some(&it.name) == name.as_ref()) {
-                model.aliases.push(alias.clone());
+    fn mark_external(&self, backend: &Backend, mut models: Vec<ModelInfo>) -> Vec<ModelInfo> {
+        let is_external = match &backend.addr {
+            addr @ BackendAddr::Peer(_) => {
+                addr.is_local_or_allowed_peer(&self.pool.rules().external_members)
             }
+            BackendAddr::Actor(_) => {
+                self.pool.server_rules(backend).is_some_and(|it| it.external_host.is_some())
+            }
+        };
+        for model in &mut models {
+            model.is_external = is_external || backend.forwards_to_cloud(&model.name);
         }
         models
     }
 
-    /// Returns each backend's cached models that match `name`. Returns `None` if any list is stale or none matches; the
-    /// caller must then refresh the lists.
+    /// Returns each backend's cached models that match `name`, or `None` if any list is stale. Configured aliases play
+    /// no part.
     pub(super) fn find_cached_models(&self, name: &str) -> Option<Vec<Vec<ModelInfo>>> {
         let now = Instant::now();
         self.refresh_peer_model_lists(now);
@@ -70,8 +72,7 @@ impl BackendModelListCache {
                 cached.models.iter().filter(|model| find_model([*model], name).is_some());
             is_recent.then(|| matching.cloned().collect::<Vec<_>>())
         };
-        let models: Option<Vec<_>> = self.lists.iter().map(matching_models).collect();
-        models.filter(|lists| lists.iter().any(|models| !models.is_empty()))
+        self.lists.iter().map(matching_models).collect()
     }
 
     /// Whether the backend at `backend_index` has listed its models.
@@ -91,7 +92,7 @@ impl BackendModelListCache {
             if let BackendAddr::Peer(slot) = &backend.addr {
                 *lock(cached) = CachedBackendModelList {
                     refreshed_at: Some(now),
-                    models: self.with_aliases(peer::peer_models(slot)),
+                    models: self.mark_external(backend, peer::peer_models(slot)),
                     is_listed: true,
                 };
             }
@@ -132,9 +133,27 @@ impl BackendModelListCache {
         self.lists.iter().map(availability).collect()
     }
 
+    /// Like [`Self::refresh_without_aliases`], and adds each configured alias of a single model to that model.
+    pub(super) async fn refresh(&self, deadline: Deadline) -> Vec<Vec<ModelInfo>> {
+        let mut lists = self.refresh_without_aliases(deadline).await;
+        for models in &mut lists {
+            let aliases = self.pool.rules().aliases.iter().filter(|(_, it)| it.models.len() == 1);
+            let targets = aliases.filter_map(|(name, alias)| {
+                Some((name, find_model(&*models, &alias.models[0])?.name.clone()))
+            });
+            for (name, target) in targets.collect::<Vec<_>>() {
+                models
+                    .iter_mut()
+                    .filter(|it| it.name == target)
+                    .for_each(|it| it.aliases.push(name.clone()));
+            }
+        }
+        lists
+    }
+
     /// Queries all backends and returns their model lists in order. A backend that does not respond keeps its last
     /// list: being busy does not mean that it has no models. Also applies the concurrency limits that they report.
-    pub(super) async fn refresh(&self, deadline: Deadline) -> Vec<Vec<ModelInfo>> {
+    pub(super) async fn refresh_without_aliases(&self, deadline: Deadline) -> Vec<Vec<ModelInfo>> {
         let deadline = deadline.capped_to_timeout(LIST_TIMEOUT);
         let backends = self.pool.backends().iter().zip(self.lists.iter()).enumerate();
         let queries = backends.map(async |(index, (backend, cached))| {
@@ -146,7 +165,7 @@ impl BackendModelListCache {
             }
             update_cached_models(
                 &mut lock(cached),
-                response.map(|models| models.map(|it| self.with_aliases(it))),
+                response.map(|models| models.map(|it| self.mark_external(backend, it))),
             )
         });
         join_all(queries).await

@@ -155,6 +155,9 @@ impl RouterService {
             .validate(&RequestLimits::default())
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
         request.tier_max = caller.0.tier;
+        if let Some((_, alias)) = self.find_alias(&request, deadline).await {
+            request.model = alias.models.first().cloned();
+        }
         let (conversation, hold) =
             (ConversationPrefixHash::from_request(&request), caller.1.clone_without_billing());
         let plan = self

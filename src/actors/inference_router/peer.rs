@@ -91,6 +91,7 @@ pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
             .filter(|kind| model.request_kinds.iter().any(|name| name == kind.as_str()))
             .collect(),
         footprint: ModelMemoryFootprint::default(),
+        is_external: false,
         is_demo: false,
         last_seen_ms: peer.seen_ms,
         note: Some(format!("on {}", peer.name)),

@@ -75,7 +75,7 @@ impl RoutePlan {
 
 impl RouterService {
     /// Plans which backends to try for a request, and resolves the requested model name to the name that the backends
-    /// list. `round_robin_counter` rotates the order of equally ranked backends.
+    /// list. Configured aliases must be resolved before. `round_robin_counter` rotates the order of equally ranked backends.
     pub(super) async fn build_route_plan(
         &self,
         request: &mut InferenceRequest,
@@ -85,10 +85,9 @@ impl RouterService {
         deadline: Deadline,
     ) -> Result<RoutePlan, InferenceError> {
         let backends = self.pool.backends();
-        let wants_pool = request.tier == Some(Tier::Pool) || request.backend.is_some();
-        let (models, availabilities) = match &mut request.model {
-            Some(model) => (
-                self.resolve_model_per_backend(model, wants_pool, deadline).await,
+        let (models, availabilities) = match request.model {
+            Some(_) => (
+                self.resolve_model_per_backend(request, deadline).await,
                 vec![ModelAvailability::Available; backends.len()],
             ),
             None => (Vec::new(), self.model_lists.default_model_availability(deadline).await),
@@ -111,6 +110,7 @@ impl RouterService {
             Some(model) if !models[index].iter().any(|it| route::is_same_model(it, model)) => {
                 ModelPresence::Absent
             }
+            Some(model) if self.declares_model(&backends[index], model) => ModelPresence::Listed,
             Some(_) if !self.model_lists.has_listed_models(index) => ModelPresence::Unknown,
             None if is_disallowed_demo(index) => ModelPresence::Absent,
             None if has_models && availabilities[index] == ModelAvailability::NoModels => {
@@ -189,7 +189,9 @@ impl RouterService {
         available.sort();
         available.dedup();
         let aliases = self.pool.rules().aliases.iter();
-        available.extend(aliases.map(|(alias, model)| format!("{alias} (alias of {model})")));
+        available.extend(
+            aliases.map(|(name, alias)| format!("{name} (alias of {})", alias.models.join(", "))),
+        );
         let model = request.model.clone().unwrap_or_default();
         InferenceError::UnknownModel { model, tier: request.tier, available }
     }
@@ -440,35 +442,63 @@ impl RouterService {
             .or_else(|| route::find_model(models, name))
     }
 
-    /// Returns, per backend, the names of the models that it may serve. If `model` resolves to a listed model, replaces
-    /// it with that model's full name.
+    /// Whether the setting `models` of `backend` includes `model`.
+    fn declares_model(&self, backend: &Backend, model: &str) -> bool {
+        self.pool.server_rules(backend).is_some_and(|it| it.catalog.declares(model))
+    }
+
+    /// If `name` is `SERVER/MODEL`, returns the index of that server and `MODEL`.
+    pub(super) fn split_server_name<'n>(
+        &self,
+        name: &'n str,
+        request: &InferenceRequest,
+    ) -> Option<(usize, &'n str)> {
+        let backends = self.pool.backends();
+        let servers = backends.iter().enumerate().filter_map(|(index, backend)| {
+            let model = self.pool.server_rules(backend)?.catalog.strip_name(name)?;
+            request
+                .backend
+                .as_ref()
+                .is_none_or(|it| backend.addr.has_name(it))
+                .then_some((index, model))
+        });
+        // A provider may be configured under one name for two APIs.
+        servers.min_by_key(|(index, _)| !self.forwards(&backends[*index], request))
+    }
+
+    /// Returns, per backend, the names of the models that it may serve. Replaces the request's model with its full
+    /// name, and `SERVER/MODEL` with a backend and a model.
     async fn resolve_model_per_backend(
         &self,
-        model: &mut String,
-        is_pool_tier_requested: bool,
+        request: &mut InferenceRequest,
         deadline: Deadline,
     ) -> Vec<Vec<String>> {
-        let lists = match self.model_lists.find_cached_models(model) {
-            Some(lists) => lists,
-            None => self.model_lists.refresh(deadline).await,
-        };
         let backends = self.pool.backends();
-        let mut found =
-            self.resolve_model_name(&lists.concat(), model, is_pool_tier_requested).cloned();
-        // An alias takes precedence over a model of the pool tier. That holds also while its target is missing, or
-        // removing a local model would send its prompts away.
-        let aliases = self.pool.rules().aliases.iter();
-        let is_attached =
-            |alias: &String| lists.iter().flatten().any(|it| it.aliases.contains(alias));
-        let closest_alias =
-            aliases.filter_map(|it| Some((route::alias_rank(it.0, model)?, it))).min();
-        if let Some((_, (alias, target))) = closest_alias
-            && !is_pool_tier_requested
-            && !is_attached(alias)
-            && found.take_if(|it| it.tier == Tier::Pool).is_some()
-        {
-            model.clone_from(target);
+        let requested = request.model.clone().unwrap_or_default();
+        let on_server = self.split_server_name(&requested, request);
+        let is_declared =
+            on_server.is_some() || backends.iter().any(|it| self.declares_model(it, &requested));
+        let cached = self.model_lists.find_cached_models(&requested);
+        let lists =
+            match cached.filter(|lists| is_declared || lists.iter().any(|it| !it.is_empty())) {
+                Some(lists) => lists,
+                None => self.model_lists.refresh_without_aliases(deadline).await,
+            };
+        let wants_pool = request.tier == Some(Tier::Pool) || request.backend.is_some();
+        let found = self.resolve_model_name(&lists.concat(), &requested, wants_pool).cloned();
+        // Names from a hub have a slash too. A provider called `google` must not get the prompts for `google/gemma`.
+        let is_own_name = found
+            .as_ref()
+            .is_some_and(|it| !it.is_external && route::is_same_model(&it.name, &requested));
+        if let Some((index, model)) = on_server.filter(|_| !is_own_name) {
+            request.backend = Some(backends[index].addr.name().to_owned());
+            // Some of a provider's own names begin with its name, as `groq/compound` does.
+            let model =
+                if lists[index].iter().any(|it| it.name == requested) { &requested } else { model };
+            request.model = Some(model.to_owned());
+            return vec![vec![model.to_owned()]; backends.len()];
         }
+        let model = request.model.insert(requested);
         let resolved_tier = found.map(|found| {
             model.clone_from(&found.name);
             found.tier
@@ -477,8 +507,9 @@ impl RouterService {
             // A backend that has not listed its models may have this one; it will respond with 503 or 404 itself.
             let would_be_preferred = resolved_tier
                 .is_none_or(|tier| tier == Tier::Pool && backends[index].tier != Tier::Pool);
-            let assumed_model = (would_be_preferred && !self.model_lists.has_listed_models(index))
-                .then(|| model.clone());
+            let assumed_model = (would_be_preferred && !self.model_lists.has_listed_models(index)
+                || self.declares_model(&backends[index], model))
+            .then(|| model.clone());
             list.iter().map(|it| it.name.clone()).chain(assumed_model).collect()
         };
         lists.iter().enumerate().map(names).collect()
@@ -566,9 +597,7 @@ impl RouterService {
         }
         if plan.only_external.is_some() {
             let models = self.model_lists.refresh(deadline).await.concat();
-            let external_servers = &self.pool.rules().external_servers;
-            if models.iter().any(|it| it.is_available && external_servers.contains_key(&it.backend))
-            {
+            if models.iter().any(|it| it.is_available && it.is_external) {
                 return Ok(());
             }
             return Err("this node has only external backends, and none of them is reachable; run bizra doctor for details".to_owned());

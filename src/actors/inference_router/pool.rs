@@ -1,4 +1,4 @@
-//! Admission queue, circuit breakers and latency statistics of each backend. Reset when the router restarts.
+//! Admission queue, circuit breakers and latency statistics of each backend. Reset by a restart or a reload.
 //!
 //! A request waits in one queue. That of a model server or a member is here, and the node's own models have theirs in
 //! their scheduler.
@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::actors::inference_router::{Backend, NAME, RoutingRules};
+use crate::actors::inference_router::{Backend, NAME, RoutingRules, RoutingSetup, ServerRules};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 use crate::messages::backend::QueueLoad;
@@ -43,8 +43,7 @@ pub(super) struct BackendPool(Arc<BackendPoolInner>);
 
 #[derive(Debug)]
 struct BackendPoolInner {
-    backends: Arc<[Backend]>,
-    rules: RoutingRules,
+    setup: Arc<RoutingSetup>,
     inference_meter: InferenceMeter,
     meter: RoutingMeter,
     events: Option<EventBus>,
@@ -131,12 +130,12 @@ pub(super) enum AdmissionRejection {
 
 impl BackendPool {
     pub(super) fn new(
-        backends: Arc<[Backend]>,
+        setup: Arc<RoutingSetup>,
         mut first_backend_load: Option<QueueLoad>,
-        rules: RoutingRules,
         metrics: &Metrics,
         events: Option<EventBus>,
     ) -> Self {
+        let RoutingSetup { backends, rules, .. } = &*setup;
         let backend_state = |backend: &Backend| {
             let own_queue = first_backend_load.take();
             let parallel = if own_queue.is_some() { usize::MAX } else { backend.parallel };
@@ -165,8 +164,7 @@ impl BackendPool {
         let state = Mutex::new(state);
         let (inference_meter, meter) = (metrics.inference_meter(), metrics.routing_meter());
         let epoch = Instant::now();
-        let inner =
-            BackendPoolInner { backends, rules, inference_meter, meter, events, epoch, state };
+        let inner = BackendPoolInner { setup, inference_meter, meter, events, epoch, state };
         let pool = Self(Arc::new(inner));
         for backend in pool.backends().iter().filter(|backend| !backend.addr.is_vacant_peer_slot())
         {
@@ -184,11 +182,20 @@ impl BackendPool {
     }
 
     pub(super) fn backends(&self) -> &[Backend] {
-        &self.0.backends
+        &self.0.setup.backends
     }
 
     pub(super) fn rules(&self) -> &RoutingRules {
-        &self.0.rules
+        &self.0.setup.rules
+    }
+
+    pub(super) fn setup(&self) -> &Arc<RoutingSetup> {
+        &self.0.setup
+    }
+
+    /// Returns the rules of `backend`, if it is a model server.
+    pub(super) fn server_rules(&self, backend: &Backend) -> Option<&ServerRules> {
+        self.rules().servers.get(backend.addr.name())
     }
 
     pub(super) fn meter(&self) -> &RoutingMeter {
@@ -201,7 +208,7 @@ impl BackendPool {
     }
 
     pub(super) fn name(&self, backend_index: usize) -> &str {
-        self.0.backends[backend_index].addr.name()
+        self.backends()[backend_index].addr.name()
     }
 
     /// Counts a new request, which increases the number of retries allowed, and returns the request's sequence number.

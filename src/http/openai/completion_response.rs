@@ -9,7 +9,7 @@ use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{FinishReason, is_single_edge_attempt};
 use bizra_os::clock;
-use bizra_proof::answer::BackendAttemptSummary;
+use bizra_proof::answer::{AnswerCost, BackendAttemptSummary, ModelFallback};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_proof::question::Salt;
@@ -218,6 +218,16 @@ pub(in crate::http) struct BizraResponseMetadata {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     attempts: Vec<BackendAttemptSummary>,
+    /// Models of the requested alias that were passed over, in order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    fallbacks: Vec<ModelFallback>,
+    /// The model that answered instead of them. A stream may have named another one at its start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    model: Option<String>,
+    /// What a cloud provider charges for the answer, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cost: Option<AnswerCost>,
     /// Total duration, in milliseconds.
     #[schema(minimum = 0)]
     duration_ms: f64,
@@ -320,7 +330,7 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
             stop_sequence,
             tool_calls,
             logprobs,
-            model: answer.model,
+            model: answer.model.clone(),
             fingerprint,
             // OpenAI clients have no `timeout` finish reason; the envelope still records it.
             finish_reason: match finish_reason {
@@ -336,6 +346,9 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
                 requested_tier: answer.requested_tier,
                 degraded: answer.degraded,
                 attempts: if is_direct { Vec::new() } else { answer.attempts },
+                model: Some(answer.model).filter(|_| !answer.fallbacks.is_empty()),
+                fallbacks: answer.fallbacks,
+                cost: answer.cost,
                 duration_ms: answer.duration_ms,
                 ttft_ms: answer.ttft_ms,
                 tokens_per_second: answer.tokens_per_second,

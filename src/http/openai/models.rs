@@ -119,9 +119,14 @@ pub(in crate::http) async fn find(
     let Path(id) = id?;
     let models = app.allowed_models(client, deadline).await?;
     let canonical_name = find_model(&models, &id).map_or(&id, |model| &model.name).clone();
-    let found = build_model_list(models)
+    let mut found = build_model_list(models)
         .into_iter()
         .find(|model| is_same_model(&model.id, &canonical_name));
+    if found.is_none()
+        && app.handles.accounts.allowed_models(client).is_none_or(|it| it.contains(&id))
+    {
+        found = app.handles.inference.unlisted_model(deadline, id.clone()).await?.map(Into::into);
+    }
     found.map(Json).ok_or_else(|| {
         let name: String = id.chars().take(NAME_ECHO_CHARS_MAX).collect();
         let error = format!("model not found: {name:?}; GET /v1/models lists the available models");

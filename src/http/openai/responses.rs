@@ -196,7 +196,8 @@ pub(in crate::http) async fn count_input_tokens(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Json<InputTokenCount>, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let request = parse_request(&body, &documents)?.raw.validate(&generation.app.limits.prompts);
+    let request =
+        parse_request(&body, &documents)?.raw.validate(&generation.app.limits.get().prompts);
     let request = request.map_err(|error| rewrite_error_field_path(error.into()))?;
     let input_tokens = estimate::estimate_prompt_tokens(&request);
     Ok(Json(InputTokenCount { object: "response.input_tokens", input_tokens }))

@@ -77,7 +77,7 @@ impl SocketSession {
         // Abort in-flight calls, since nothing will read their results.
         drop(in_flight);
         let send_timeout = match close_reason {
-            SocketCloseReason::Shutdown => app.limits.sockets.send_timeout,
+            SocketCloseReason::Shutdown => app.limits.get().sockets.send_timeout,
             _ => Duration::ZERO,
         };
         tokio::select! {
@@ -157,7 +157,7 @@ impl SocketSession {
 
     /// Returns the time at which the next ping or timeout check is due.
     fn next_tick_at(&self) -> Instant {
-        let limits = &self.app.limits.sockets;
+        let limits = &self.app.limits.get().sockets;
         let ping_at = self.last_ping + limits.ping_interval;
         let idle_deadline = self.last_received + limits.idle_timeout;
         let send_deadline = self
@@ -170,7 +170,7 @@ impl SocketSession {
     /// Checks timeouts and credentials, and sends a ping if one is due. Returns the close reason if the socket must
     /// close.
     fn check_timers_and_credentials(&mut self) -> Option<SocketCloseReason> {
-        let limits = &self.app.limits.sockets;
+        let limits = &self.app.limits.get().sockets;
         let now = Instant::now();
         if self
             .transport
@@ -267,7 +267,7 @@ impl SocketSession {
         if self.subscriptions.iter().any(|(subscribed, _)| *subscribed == topic) {
             return Ok(());
         }
-        let max = self.app.limits.sockets.subscriptions_max;
+        let max = self.app.limits.get().sockets.subscriptions_max;
         if self.subscriptions.len() >= max {
             let error = format!("too many subscriptions on this socket (limit {max})");
             return Err(ApiError::bad_request("TOO_MANY_SUBSCRIPTIONS", error));
@@ -298,7 +298,7 @@ impl SocketSession {
             let error = "a call or generation with this id is already in flight";
             return Err(ApiError::bad_request("DUPLICATE_ID", error).with_details("$.id"));
         }
-        let limits = &self.app.limits.sockets;
+        let limits = &self.app.limits.get().sockets;
         let (max, code, noun) = match kind {
             InFlightRequestKind::Call => (limits.calls_max, "TOO_MANY_CALLS", "calls"),
             InFlightRequestKind::Generate => {

@@ -167,7 +167,8 @@ fn upgrade(
         // Fails if the connection closes before the response is sent.
         let Ok(upgraded) = on_upgrade.await else { return };
         let metrics = app.metrics.clone();
-        let transport = SocketTransport::open(upgraded, codec, &app.limits.sockets, &metrics).await;
+        let transport =
+            SocketTransport::open(upgraded, codec, &app.limits.get().sockets, &metrics).await;
         let close_reason =
             SocketSession::new(app, transport, InFlightCalls::new(client), connection, caller)
                 .serve_and_close()

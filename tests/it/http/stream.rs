@@ -60,6 +60,10 @@ impl Actor for PromptScriptedActor {
             InferenceMsg::Generate { request_id, request, progress, reply, .. } => {
                 (request_id, request, progress, reply)
             }
+            InferenceMsg::UnlistedModel { reply, .. } => {
+                reply.send(None);
+                return Ok(());
+            }
             InferenceMsg::Tokenize { reply, .. } => {
                 reply.send(Ok(Default::default()));
                 return Ok(());
@@ -172,6 +176,7 @@ fn model(tier: Tier) -> ModelInfo {
         supports_images: false,
         request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
         footprint: Default::default(),
+        is_external: false,
         is_demo: false,
         aliases: Vec::new(),
         name: "hub/s:latest".into(),
@@ -206,6 +211,7 @@ fn answer(request_id: String) -> SignedAnswer {
         tier: Tier::Edge,
         is_degraded: true,
         attempts: vec![],
+        fallbacks: vec![],
         queue_time: Duration::ZERO,
         generated: GenerationResult {
             text: "one \u{6f22}\n\ndata: three".into(),

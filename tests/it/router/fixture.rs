@@ -232,8 +232,8 @@ where
     let router = InferenceRouterActor::new(
         gates,
         envelope,
-        router_backends,
-        rules,
+        inference_router::RoutingSetup { backends: router_backends, rules, ..Default::default() }
+            .into(),
         metrics,
         Some(events.clone()),
     );
@@ -260,6 +260,7 @@ pub(crate) fn model_info(backend: &str, tier: Tier, is_available: bool) -> Model
         supports_images: false,
         request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
         footprint: Default::default(),
+        is_external: false,
         is_demo: false,
         aliases: Vec::new(),
         name: model(backend),

@@ -68,7 +68,10 @@ async fn a_key_finds_only_its_own_envelopes_and_usage() {
     };
     assert_eq!(requests(&report), 2);
     assert_eq!(requests(&team.owner.get("/usage?days=30").await.1), 4);
-    assert_eq!(team.bob.get("/key/usage").await.1, json!({ "usage": [], "daily": [] }));
+    assert_eq!(
+        team.bob.get("/key/usage").await.1,
+        json!({ "usage": [], "daily": [], "budgets": [] })
+    );
     for path in [SEARCH_OWN, "/key/usage"] {
         assert_eq!(team.owner.get(path).await.0, 404, "{path}");
         assert_eq!(team.without_key().get(path).await.0, 401, "{path}");

@@ -40,6 +40,8 @@ pub struct ScannedModel {
     pub purpose: EngineProcessPurpose,
     /// llama.cpp settings, if llama.cpp runs this model.
     pub llama_settings: Option<Arc<LlamaServerSettings>>,
+    /// The model's entry in `inference.edge.model_settings` when it was scanned, which the scanner leaves at the default.
+    pub overrides: Arc<bizra_config::ModelSettings>,
 }
 
 impl ScannedModel {
@@ -278,6 +280,7 @@ impl ModelScanner {
             projector,
             purpose: EngineProcessPurpose::Main,
             llama_settings,
+            overrides: Arc::default(),
         }
     }
 

@@ -3,12 +3,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bizra_config::ServerTier;
 use bizra_config::secrets::register_secret;
+use bizra_config::{ModelServerApiKey, ServerTier};
 use bizra_domain::inference::Tier;
+use bizra_domain::ledger::PROVIDER_PREFIX;
 use bizra_os::private_file;
 use bizra_protocol::Api;
 
+use crate::model_server::catalog::ModelCatalog;
 use crate::model_server::{ModelServer, ServerKind};
 use crate::upstream::{ConnectOptions, ServerTimeouts};
 
@@ -77,12 +79,39 @@ impl ConfiguredServer {
     }
 
     /// Returns the server's host name if it counts as external (such as a cloud provider), or `None` if it is internal.
-    /// An unparsable URL counts as external.
     pub fn external_host(&self) -> Option<String> {
-        let host = self.host();
-        let is_private =
-            host.as_deref().is_some_and(bizra_domain::inference::egress::is_private_host);
-        self.config.external.unwrap_or(!is_private).then(|| host.unwrap_or_default())
+        self.config.is_external().then(|| self.host().unwrap_or_default())
+    }
+
+    /// Returns the name under which the usage ledger records the server if it acts as a provider.
+    pub fn ledger_name(&self) -> String {
+        let name = if self.config.name.is_empty() { &self.name } else { &self.config.name };
+        format!("{PROVIDER_PREFIX}{name}")
+    }
+
+    /// Returns what the configuration says about the server's models.
+    pub fn catalog(&self) -> ModelCatalog {
+        ModelCatalog {
+            name: self.config.name.clone(),
+            patterns: self.config.models.clone(),
+            is_external: self.config.is_external(),
+            forwards_key: self.config.forward_key,
+        }
+    }
+
+    /// Returns the API key, from its file if it has one.
+    ///
+    /// # Errors
+    /// If the file is unusable.
+    pub fn read_api_key(&self) -> Result<Option<ModelServerApiKey>, ServerConfigError> {
+        let Some(path) = &self.config.api_key_file else { return Ok(self.config.api_key.clone()) };
+        let error =
+            |reason| ServerConfigError { key: format!("{}.api_key_file", self.section), reason };
+        let bytes = private_file::read(path, bizra_config::API_KEY_BYTES_MAX + 2);
+        let bytes = bytes.map_err(|it| error(it.to_string()))?;
+        let key =
+            std::str::from_utf8(&bytes).ok().map(str::trim_end).and_then(ModelServerApiKey::new);
+        key.map(Some).ok_or_else(|| error("file contains no valid API key".to_owned()))
     }
 
     /// Returns the APIs in which the server gets requests as the client sent them.
@@ -137,19 +166,7 @@ impl ConfiguredServer {
             first_token: Duration::from_millis(config.first_token_ms),
             between_tokens: Duration::from_millis(config.between_tokens_ms),
         };
-        let api_key = match &config.api_key_file {
-            Some(path) => {
-                let result = private_file::read(path, bizra_config::API_KEY_BYTES_MAX + 2);
-                let bytes =
-                    result.map_err(|error| config_error("api_key_file", error.to_string()))?;
-                let text = std::str::from_utf8(&bytes).ok().map(str::trim_end);
-                let key = text.and_then(bizra_config::ModelServerApiKey::new);
-                Some(key.ok_or_else(|| {
-                    config_error("api_key_file", "file contains no valid API key".to_owned())
-                })?)
-            }
-            None => config.api_key.clone(),
-        };
+        let api_key = self.read_api_key()?;
         if let Some(key) = &api_key {
             register_secret(key.reveal());
         }
@@ -160,6 +177,11 @@ impl ConfiguredServer {
             api_key: api_key.map(|key| key.reveal().into()),
             ca_file: config.ca_file.clone(),
             proxy: config.proxy.clone(),
+            uses_proxy_variables: config.is_external()
+                && address.is_none()
+                && !bizra_domain::inference::egress::is_private_host(
+                    &config.host().to_ascii_lowercase(),
+                ),
             closes_connections: false,
             headers: config.headers.clone(),
             pinned_address: self.host().zip(address),

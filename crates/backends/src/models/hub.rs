@@ -4,7 +4,6 @@
 //! is sent only to the hub itself. (The `hf-hub` crate covers only the hub, so engine downloads would need all of this
 //! anyway.)
 
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -73,7 +72,7 @@ pub struct HubClient {
     token: Option<HeaderValue>,
     is_offline: bool,
     pub(super) timeouts: HubTimeouts,
-    client: Arc<OnceLock<Result<HubHttpClient, String>>>,
+    clients: Arc<[OnceLock<Result<HubHttpClient, String>>; 2]>,
 }
 
 impl std::fmt::Debug for HubClient {
@@ -150,7 +149,7 @@ impl HubClient {
         let token = token
             .transpose()
             .map_err(|_| ModelStoreError::Address("HF_TOKEN contains invalid characters".into()))?;
-        Ok(Self { endpoint, peers: None, token, is_offline, timeouts, client: Arc::default() })
+        Ok(Self { endpoint, peers: None, token, is_offline, timeouts, clients: Arc::default() })
     }
 
     /// Makes downloads try `peers` before the hub.
@@ -174,7 +173,9 @@ impl HubClient {
 
     /// Returns the HTTP client for `url`. Root certificates are loaded once, on first use.
     fn client(&self, url: &Url) -> Result<&Client, ModelStoreError> {
-        match self.client.get_or_init(|| build_client(&self.timeouts)) {
+        // One for this machine, which no proxy can reach, and one for all others.
+        let client = &self.clients[usize::from(is_loopback(url))];
+        match client.get_or_init(|| build_client(&self.timeouts, is_loopback(url))) {
             Ok(http) if http.has_root_certificates || url.scheme() == "http" => Ok(&http.client),
             Ok(_) => Err(ModelStoreError::Address(
                 "no CA certificates found, so the hub's certificate cannot be verified; install \
@@ -187,7 +188,7 @@ impl HubClient {
 
     /// Reads a body of at most `bytes_max` bytes into memory, with retries. Also returns the URL of the next page from
     /// the `Link` header, if any.
-    pub(super) async fn get_bytes(
+    pub(crate) async fn get_bytes(
         &self,
         url: &Url,
         bytes_max: usize,
@@ -332,7 +333,7 @@ impl HubClient {
 }
 
 /// Parses `text` as a URL, accepting only https, or http on loopback.
-pub(super) fn parse_secure_url(text: &str) -> Option<Url> {
+pub(crate) fn parse_secure_url(text: &str) -> Option<Url> {
     let url: Url = text.trim_end_matches('/').parse().ok()?;
     let is_safe = url.scheme() == "https" || (url.scheme() == "http" && is_loopback(&url));
     (is_safe && url.has_host()).then_some(url)
@@ -373,14 +374,13 @@ fn retryable_error(reason: String) -> HubAttemptError {
 /// Whether the URL's host is a loopback address or a `localhost` name. Does no DNS lookup.
 fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    match host.parse::<IpAddr>() {
+    match host.trim_matches(['[', ']']).parse::<std::net::IpAddr>() {
         Ok(address) => address.to_canonical().is_loopback(),
         Err(_) => host == "localhost" || host.ends_with(".localhost"),
     }
 }
 
-fn build_client(timeouts: &HubTimeouts) -> Result<HubHttpClient, String> {
+fn build_client(timeouts: &HubTimeouts, is_loopback: bool) -> Result<HubHttpClient, String> {
     // Use the system's root certificates, which its administrator chooses and keeps up to date.
     let mut roots = RootCertStore::empty();
     let native = rustls_native_certs::load_native_certs();
@@ -392,13 +392,14 @@ fn build_client(timeouts: &HubTimeouts) -> Result<HubHttpClient, String> {
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots)
         .with_no_client_auth();
-    Client::builder()
+    let builder = Client::builder()
         .use_preconfigured_tls(config)
         .user_agent(concat!("bizra-omega/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(timeouts.connect)
-        .redirect(redirect::Policy::none())
-        // Proxy environment variables must not be able to divert the token.
-        .no_proxy()
+        .redirect(redirect::Policy::none());
+    // Every other URL has TLS, so a proxy from `HTTPS_PROXY` sees no token.
+    let builder = if is_loopback { builder.no_proxy() } else { builder };
+    builder
         .build()
         .map(|client| HubHttpClient { client, has_root_certificates: added_count > 0 })
         .map_err(|error| root_cause_message(&error))

@@ -366,9 +366,10 @@ fn build_generation_end_event(
     usage: ChunkUsage,
     calls: Vec<ToolCall>,
 ) -> GenerationEndEvent {
-    let ChunkUsage { prompt_tokens, cached_tokens, completion_tokens } = usage;
+    let ChunkUsage { prompt_tokens, cached_tokens, completion_tokens, details: usage_details } =
+        usage;
     let end = GenerationEndEvent::new(finish_reason);
-    GenerationEndEvent { prompt_tokens, cached_tokens, completion_tokens, ..end }
+    GenerationEndEvent { prompt_tokens, cached_tokens, completion_tokens, usage_details, ..end }
         .with_tool_calls(calls)
 }
 

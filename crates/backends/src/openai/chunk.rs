@@ -6,6 +6,7 @@ use bizra_domain::inference::logprobs::{LOGPROB_MIN, TOP_LOGPROBS_MAX, TokenLogp
 use bizra_domain::sse::SseEvent;
 use bizra_protocol::error::ProviderError;
 use bizra_protocol::tool_calls::ToolCallDelta;
+use bizra_protocol::usage::UsageDetails;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -62,6 +63,8 @@ pub struct ChunkUsage {
     pub cached_tokens: Option<usize>,
     /// Tokens generated.
     pub completion_tokens: Option<usize>,
+    /// The parts that a provider prices separately.
+    pub details: UsageDetails,
 }
 
 impl ChunkUsage {
@@ -77,6 +80,7 @@ impl ChunkUsage {
             prompt_tokens: count("/prompt_tokens"),
             cached_tokens: count("/prompt_tokens_details/cached_tokens"),
             completion_tokens: count("/completion_tokens"),
+            details: UsageDetails::read(object),
         }
     }
 }
@@ -289,6 +293,7 @@ pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
             prompt_tokens: Some(count("prompt_n")?.saturating_add(cached_tokens.unwrap_or(0))),
             cached_tokens,
             completion_tokens,
+            details: UsageDetails::default(),
         })
     };
     let usage = parse_field(chunk.usage).filter(Value::is_object);
@@ -442,7 +447,7 @@ mod tests {
     #[test]
     fn all_chunk_formats_are_parsed() {
         let usage =
-            ChunkUsage { prompt_tokens: Some(7), cached_tokens: None, completion_tokens: Some(3) };
+            ChunkUsage { prompt_tokens: Some(7), completion_tokens: Some(3), ..Default::default() };
         for (data, expected) in [
             (r#"{"choices":[{"index":0,"delta":{"role":"assistant"}}]}"#, delta("", None, None)),
             (r#"{"choices":[{"delta":{"content":"","content":"a"}}]}"#, delta("a", None, None)),
@@ -478,7 +483,7 @@ mod tests {
             ),
             (
                 r#"{"choices":[{"message":{"content":"c"},"finish_reason":"stop"}],
-                    "usage":{"prompt_tokens":7,"completion_tokens":3,"total_tokens":10}}"#,
+                    "usage":{"prompt_tokens":7,"completion_tokens":3}}"#,
                 delta("c", Some(FinishReason::Stop), Some(usage)),
             ),
             (

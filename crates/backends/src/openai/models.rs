@@ -1,5 +1,7 @@
 //! Parses the model list of an OpenAI-compatible server.
 
+use std::collections::HashSet;
+
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use serde_json::Value;
@@ -9,14 +11,15 @@ use crate::upstream::{
 };
 
 /// JSON pointers to a model's context length, in order: vLLM, llama.cpp (loaded, then training context), LM Studio,
-/// OpenRouter, Anthropic.
-const CONTEXT_KEYS: [&str; 6] = [
+/// OpenRouter, Anthropic, Groq.
+const CONTEXT_KEYS: [&str; 7] = [
     "/max_model_len",
     "/meta/n_ctx",
     "/meta/n_ctx_train",
     "/max_context_length",
     "/context_length",
     "/max_input_tokens",
+    "/context_window",
 ];
 
 /// Parses the response to `GET /v1/models`.
@@ -29,10 +32,11 @@ pub fn parse_model_list(json: &[u8]) -> Result<Vec<ServerModelInfo>, ServerError
     if let Some(reason) = extract_error_message(&object) {
         return Err(ServerError::Failed(reason));
     }
-    let Some(entries) = object["data"].as_array() else {
+    // Together sends the list without an object around it.
+    let Some(entries) = object["data"].as_array().or(object.as_array()) else {
         return Err(ServerError::InvalidResponse("invalid model list: missing `data`".to_owned()));
     };
-    let mut models: Vec<ServerModelInfo> = Vec::new();
+    let (mut models, mut names) = (Vec::new(), HashSet::new());
     for mut model in entries.iter().filter_map(parse_model_entry) {
         // llama.cpp also lists its models in Ollama's format.
         let ollama_entry =
@@ -40,7 +44,7 @@ pub fn parse_model_list(json: &[u8]) -> Result<Vec<ServerModelInfo>, ServerError
         if let Some(capabilities) = ollama_entry.and_then(|it| it["capabilities"].as_array()) {
             model.supports_images = capabilities.iter().any(|it| it == "multimodal");
         }
-        if models.len() < MODELS_MAX && models.iter().all(|existing| existing.name != model.name) {
+        if models.len() < MODELS_MAX && names.insert(model.name.clone()) {
             models.push(model);
         }
     }
@@ -53,9 +57,18 @@ pub(super) fn is_llama_cpp(json: &[u8]) -> bool {
         .is_ok_and(|list| list["data"][0]["owned_by"] == "llamacpp")
 }
 
+/// Describes a model that its server does not list, judging by its name.
+pub fn unlisted_model(name: &str) -> ServerModelInfo {
+    parse_model_entry(&serde_json::json!({ "id": name })).unwrap_or_default()
+}
+
 /// Parses one entry of the model list; `None` if it has no valid `id`.
 fn parse_model_entry(model: &Value) -> Option<ServerModelInfo> {
-    let name = model["id"].as_str().filter(|name| is_valid_model_name(name))?;
+    let name = model["id"].as_str()?;
+    // Gemini lists `models/NAME`, and its users write `NAME`.
+    let name =
+        name.strip_prefix("models/").filter(|_| model["owned_by"] == "google").unwrap_or(name);
+    let name = Some(name).filter(|name| is_valid_model_name(name))?;
     let positive_number =
         |key: &&str| model.pointer(key).and_then(Value::as_u64).filter(|n| *n > 0);
     let context = CONTEXT_KEYS.iter().find_map(positive_number);
@@ -154,7 +167,7 @@ mod tests {
 
     #[test]
     fn an_invalid_list_is_an_error() {
-        for json in [&b""[..], b"<html>", b"[]", b"{}", br#"{"data":{}}"#, br#"{"error":"no"}"#] {
+        for json in [&b""[..], b"<html>", b"{}", br#"{"data":{}}"#, br#"{"error":"no"}"#] {
             assert!(parse_model_list(json).is_err());
         }
         assert_eq!(parse_model_list(br#"{"data":[]}"#), Ok(Vec::new()));
@@ -163,7 +176,7 @@ mod tests {
     #[test]
     fn model_list_is_truncated_to_limit() {
         let entries: Vec<_> =
-            (0..1000).map(|n| serde_json::json!({ "id": n.to_string() })).collect();
+            (0..=MODELS_MAX).map(|n| serde_json::json!({ "id": n.to_string() })).collect();
         let json = serde_json::json!({ "data": entries }).to_string();
         assert_eq!(parse_model_list(json.as_bytes()).unwrap().len(), MODELS_MAX);
     }

@@ -72,7 +72,7 @@ pub(crate) async fn list(
             format_size_if_known(it.file_bytes),
             parameters,
             it.quantization,
-            it.backend,
+            show::format_backend(it),
             state
         ]
     });

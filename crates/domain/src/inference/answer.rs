@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bizra_protocol::answer::Event;
+use bizra_protocol::usage::UsageDetails;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -111,6 +112,9 @@ pub struct GenerationEndEvent {
     pub cached_tokens: Option<usize>,
     /// Number of generated tokens, if reported.
     pub completion_tokens: Option<usize>,
+    /// The parts of those counts that a provider prices separately.
+    #[serde(skip)]
+    pub usage_details: UsageDetails,
     /// Reason for the end of generation.
     pub finish_reason: FinishReason,
     /// Tool calls; their ids may be empty.
@@ -143,6 +147,7 @@ impl GenerationEndEvent {
             prompt_tokens: None,
             cached_tokens: None,
             completion_tokens: None,
+            usage_details: UsageDetails::default(),
             finish_reason,
             tool_calls: Vec::new(),
             logprobs: Vec::new(),

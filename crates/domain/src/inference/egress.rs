@@ -33,6 +33,31 @@ pub fn is_private_host(host: &str) -> bool {
     }
 }
 
+/// A caller's own API key for a provider. It is neither serialized nor shown in `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub struct CallerKey(std::sync::Arc<str>);
+
+impl CallerKey {
+    /// Wraps a credential from a request header. Returns `None` for a dummy of fewer than 8 bytes, for a key or
+    /// link of a node, and for the token of a Claude or ChatGPT subscription.
+    pub fn new(credential: &str) -> Option<Self> {
+        let is_other = ["bizra", "sk-ant-oat", "eyJ"].iter().any(|it| credential.starts_with(it));
+        let is_valid = credential.len() >= 8 && credential.bytes().all(|it| it.is_ascii_graphic());
+        (is_valid && !is_other).then(|| Self(credential.into()))
+    }
+
+    /// Returns the key in plain text. Use it only for request headers.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl std::fmt::Debug for CallerKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("CallerKey(..)")
+    }
+}
+
 /// Whether a local Ollama forwards requests for this model to Ollama's cloud service.
 pub fn is_cloud_model(name: &str) -> bool {
     name.ends_with(":cloud") || name.ends_with("-cloud")

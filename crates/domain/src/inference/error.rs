@@ -79,7 +79,7 @@ pub enum BackendError {
         retry_after: Option<Duration>,
     },
     /// The backend does not have the model.
-    #[error("model not found: {model}; available: {}", available.join(", "))]
+    #[error("model not found: {model}; available: {}", format_model_names(available))]
     UnknownModel {
         /// Requested model.
         model: String,
@@ -283,7 +283,7 @@ pub enum InferenceError {
     #[error("the answer does not match the requested format: {0}; retry or use another model")]
     Format(String),
     /// The model does not exist, or not in the requested tier.
-    #[error("model not found: {model}{}; available: {}{}", format_tier_for_error_message(*tier), if available.is_empty() { "none".to_owned() } else { available.join(", ") }, tier.map_or(UNKNOWN_MODEL_ADVICE, |_| ""))]
+    #[error("model not found: {model}{}; available: {}{}", format_tier_for_error_message(*tier), format_model_names(available), tier.map_or(UNKNOWN_MODEL_ADVICE, |_| ""))]
     UnknownModel {
         /// Requested model.
         model: String,
@@ -378,6 +378,15 @@ fn prompt_too_long_message(prompt_tokens: usize, context_tokens: usize) -> Strin
         "the prompt has {prompt_tokens} tokens; the context holds {context_tokens}, the answer included. Shorten it, or use a \
          model with a longer context"
     )
+}
+
+/// Lists the first 64 names, since a provider may have thousands.
+fn format_model_names(names: &[String]) -> String {
+    match names.split_at_checked(64) {
+        _ if names.is_empty() => "none".to_owned(),
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 const UNKNOWN_MODEL_ADVICE: &str =

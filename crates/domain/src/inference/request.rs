@@ -412,6 +412,7 @@ impl RawInferenceRequest {
             images: self.images,
             may_omit_images: self.may_omit_images,
             never_external: self.never_external,
+            caller_key: None,
             is_outbound: false,
             original: None,
             is_max_tokens_implicit: self.max_tokens.is_none_or(|it| it < 0)

@@ -11,7 +11,10 @@ use bizra_proof::envelope::format_timestamp;
 use ipnet::IpNet;
 
 use super::lease::SharedQuotas;
-use super::{Account, ApiKeyLimits, DAY_MS, LedgerEntry, parent_account, utc_days_since_epoch};
+use super::spending::Spending;
+use super::{
+    Account, ApiKeyLimits, BudgetStatus, DAY_MS, LedgerEntry, parent_account, utc_days_since_epoch,
+};
 use crate::rate::ClientIdentity;
 
 const MINUTE_US: i64 = 60_000_000;
@@ -79,22 +82,20 @@ pub enum ApiKeyDenial {
     /// The rate limit is exceeded; retry after this delay.
     #[error("this API key has exceeded its limit of requests per minute; retry in {} s", .0.as_secs() + 1)]
     RateLimited(Duration),
-    /// The rest of the API key's daily token budget is reserved by its in-flight requests.
-    #[error(
-        "the rest of this API key's token budget is reserved for its other requests; retry when one has finished"
-    )]
+    /// The rest of a budget is reserved by in-flight requests.
+    #[error("the rest of the budget is reserved for other requests; retry when one has finished")]
     BudgetReserved,
-    /// This replica has used up its share (lease) of the API key's daily token budget, and is requesting a larger one.
-    #[error("the rest of this API key's token budget is in use on other replicas; retry shortly")]
+    /// This replica has used up its share (lease) of a budget, and is requesting a larger one.
+    #[error("the rest of the budget is in use on other replicas; retry shortly")]
     LeasePending,
-    /// This replica has used up its share (lease) of the API key's daily token budget, and cannot reach the database.
+    /// This replica has used up its share (lease) of a budget, and cannot reach the database.
     #[error(
-        "this replica has used up its share of this API key's token budget, and cannot get more while PostgreSQL is unreachable; retry later"
+        "this replica has used up its share of the budget, and cannot get more while PostgreSQL is unreachable; retry later"
     )]
     LeaseUnavailable,
-    /// The rest of the API key's daily token budget is reserved by replicas that are unreachable.
+    /// The rest of a budget is reserved by replicas that are unreachable.
     #[error(
-        "the rest of this API key's token budget is reserved by an unreachable server replica; it is released when that replica returns, or at midnight UTC"
+        "the rest of the budget is reserved by an unreachable server replica; it is released when that replica returns, or when the budget is renewed"
     )]
     LeaseStranded,
     /// The daily budget is exhausted.
@@ -109,6 +110,21 @@ pub enum ApiKeyDenial {
         /// Time until the daily token budget is reset.
         wait: Duration,
     },
+    /// The rest of a budget in money does not cover the request.
+    #[error("{status}, which leaves too little for this request; it is renewed at {renews_at}")]
+    SpendingLimit {
+        /// The budget.
+        status: Box<BudgetStatus>,
+        /// Reset time of the budget (RFC 3339).
+        renews_at: String,
+        /// Time until then.
+        wait: Duration,
+    },
+    /// A budget in money applies, and the price of this model is unknown.
+    #[error(
+        "a budget applies, and the price of {0} is unknown; the node's owner can run bizra providers update-prices, or add it to node.toml in dollars per million tokens and run bizra reload: [inference.prices] \"{0}\" = {{ input = 1.0, output = 4.0 }}"
+    )]
+    UnknownPrice(String),
 }
 
 impl ApiKeyDenial {
@@ -121,7 +137,8 @@ impl ApiKeyDenial {
             Self::RateLimited(_) => "KEY_RATE_LIMITED",
             Self::BudgetReserved | Self::LeasePending | Self::LeaseStranded => "BUDGET_RESERVED",
             Self::LeaseUnavailable => "CLUSTER_UNAVAILABLE",
-            Self::BudgetSpent { .. } => "BUDGET_SPENT",
+            Self::BudgetSpent { .. } | Self::SpendingLimit { .. } => "BUDGET_SPENT",
+            Self::UnknownPrice(_) => "PRICE_UNKNOWN",
         }
     }
 }
@@ -162,14 +179,17 @@ pub struct ApiKeyRegistry {
     /// This replica's shares of the token budgets, and the other replicas' token usage; `None` unless this node is a
     /// replica.
     pub(super) shared: Option<SharedQuotas>,
+    /// Money spent at providers.
+    pub(super) spending: Spending,
 }
 
 impl ApiKeyRegistry {
-    /// Restores budgets from stored accounts and today's usage ledger entries. Token reservations are not restored,
+    /// Restores budgets from stored accounts and this month's usage ledger entries. Token reservations are not restored,
     /// since in-flight requests do not survive a restart.
     pub fn new(accounts: Vec<Account>, ledger_entries: &[LedgerEntry], now_ms: i64) -> Self {
         let mut registry = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
         accounts.into_iter().for_each(|account| registry.insert(account));
+        ledger_entries.iter().for_each(|entry| registry.spending.restore(entry));
         for entry in ledger_entries.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
             for name in parent_account(&entry.account).into_iter().chain([&*entry.account]) {
                 registry.today.entry(name.to_owned()).or_default().spent +=
@@ -355,15 +375,8 @@ fn enforce_models_and_budget(
             return Err(ApiKeyDenial::BudgetSpent { budget, renews_at, wait });
         }
         remaining if remaining <= daily_usage.reserved => return Err(ApiKeyDenial::BudgetReserved),
-        _ if leased.is_some() && quota.granted <= daily_usage.spent + daily_usage.reserved => {
-            daily_usage.has_lease_waiters = true;
-            return Err(match leased.is_some_and(|it| it.is_offline(now_ms)) {
-                false => ApiKeyDenial::LeasePending,
-                true if quota.granted > daily_usage.spent => ApiKeyDenial::BudgetReserved,
-                true => ApiKeyDenial::LeaseUnavailable,
-            });
-        }
         remaining => {
+            leased.map_or(Ok(()), |it| it.check_lease(quota, daily_usage, now_ms))?;
             reservation.budget_left = reservation.budget_left.min(remaining);
             let needed = UNLIMITED_ANSWER_TOKENS.saturating_add(reservation.input_max as u64);
             reservation.is_budget_tight |= remaining - daily_usage.reserved < needed;

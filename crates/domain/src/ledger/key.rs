@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
+use super::Usd;
 use crate::gossip::roster::{is_peer_id_or_node_id, public_key_from_peer_id};
 use crate::name::is_ascii_identifier;
 
@@ -76,13 +77,21 @@ pub struct ApiKeyLimits {
     /// Daily budget of prompt and completion tokens, reset at midnight UTC.
     #[schema(maximum = 1_000_000_000_000_u64)]
     pub tokens_per_day: Option<u64>,
+    /// Daily budget for cloud providers, in US dollars, reset at midnight UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<f64>, minimum = 0, maximum = 1_000_000)]
+    pub usd_per_day: Option<Usd>,
+    /// Budget for cloud providers per calendar month (UTC), in US dollars.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<f64>, minimum = 0, maximum = 1_000_000)]
+    pub usd_per_month: Option<Usd>,
     /// Rate limit in requests per minute, which is also the burst size.
     #[schema(minimum = 1, maximum = 1_000_000)]
     pub requests_per_minute: Option<u32>,
     /// Expiry time (RFC 3339).
     #[schema(format = DateTime)]
     pub expires: Option<String>,
-    /// Model that serves requests once the daily budget is exhausted, instead of a rejection.
+    /// Model that serves requests once `tokens_per_day` is exhausted, instead of a rejection.
     pub fallback_model: Option<String>,
     /// Scheduling weight in the backend queue, 1 to 10; the default is 1. Weight 3 gets about three times the time of
     /// weight 1.
@@ -144,7 +153,7 @@ impl ApiKeyLimits {
         fields.extend(patch.clone());
         fields.retain(|_, value| !value.is_null());
         Self::deserialize(Value::Object(fields)).map_err(|_| {
-            ApiKeyManagementError::Invalid("limits", "has an unknown field or a wrong type")
+            ApiKeyManagementError::Invalid("limits", "has an unknown field or an invalid value")
         })
     }
 

@@ -1,4 +1,4 @@
-//! Token budgets that replicas share through leases (the escrow method: O'Neil, 1986).
+//! Budgets, in tokens and in money, that replicas share through leases (the escrow method: O'Neil, 1986).
 //!
 //! A lease is an upper bound on one replica's spending for one account and day. The database keeps the sum of the leases
 //! within the budget, and a replica admits a request only while it is below its lease. So a budget is overrun by less than
@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::budget::request_interval_us;
-use super::{ApiKeyLimits, ApiKeyRegistry, utc_days_since_epoch};
+use super::budget::{AccountQuotaState, request_interval_us};
+use super::{ApiKeyDenial, ApiKeyLimits, ApiKeyRegistry, utc_days_since_epoch};
 
 /// Time before midnight UTC from which the next day's budgets are leased too, in milliseconds.
 const PREFETCH_MS: i64 = 3_600_000;
@@ -36,6 +36,10 @@ pub struct ReplicaUsageReport {
     /// one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<u64>,
+    /// Size of a budget in money, which the database does not store. The other amounts are then in billionths of a
+    /// US dollar too, and `day` is the last of the budget's period.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub budget: Option<u64>,
 }
 
 /// The cluster database's reply to a replica for one account and day: the tokens that it may spend, and the other
@@ -87,8 +91,65 @@ impl SharedQuotas {
         self.days.get(&day).and_then(|it| it.get(account)).copied().unwrap_or_default()
     }
 
-    pub(super) fn is_offline(&self, now_ms: i64) -> bool {
-        now_ms.abs_diff(self.synced_ms) > OFFLINE_AFTER_MS
+    /// Checks that `usage` is below its lease, and otherwise asks for a larger one.
+    pub(super) fn check_lease(
+        &self,
+        lease: Quota,
+        usage: &mut AccountQuotaState,
+        now_ms: i64,
+    ) -> Result<(), ApiKeyDenial> {
+        if lease.granted > usage.spent.saturating_add(usage.reserved) {
+            return Ok(());
+        }
+        usage.has_lease_waiters = true;
+        Err(match now_ms.abs_diff(self.synced_ms) > OFFLINE_AFTER_MS {
+            false => ApiKeyDenial::LeasePending,
+            true if lease.granted > usage.spent => ApiKeyDenial::BudgetReserved,
+            true => ApiKeyDenial::LeaseUnavailable,
+        })
+    }
+
+    /// Returns what has changed of one quota, if anything. With a `budget`, also adjusts its lease.
+    fn take_report(
+        &mut self,
+        day: u32,
+        account: &str,
+        budget: Option<u64>,
+        days_in_period: u64,
+        usage: Option<&mut AccountQuotaState>,
+    ) -> Option<ReplicaUsageReport> {
+        let quotas = self.days.entry(day).or_default();
+        let quota = match quotas.get_mut(account) {
+            Some(quota) => quota,
+            None => quotas.entry(account.to_owned()).or_default(),
+        };
+        let mut no_usage = AccountQuotaState::default();
+        let usage = usage.unwrap_or(&mut no_usage);
+        let (spent, committed) = (usage.spent, usage.spent + usage.reserved);
+        let requests = std::mem::take(&mut usage.unreported_requests);
+        let has_waiters = std::mem::take(&mut usage.has_lease_waiters);
+        let lease = budget.and_then(|budget| {
+            quota.desired_lease_tokens(
+                budget,
+                days_in_period,
+                committed,
+                self.replicas,
+                has_waiters,
+            )
+        });
+        if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
+            quota.granted = smaller;
+            self.lease_version += 1;
+        }
+        let has_changed = std::mem::replace(&mut quota.reported, spent) != spent;
+        (lease.is_some() || requests > 0 || has_changed).then(|| ReplicaUsageReport {
+            day,
+            account: account.to_owned(),
+            spent,
+            requests,
+            lease,
+            budget: None,
+        })
     }
 }
 
@@ -101,6 +162,7 @@ impl Quota {
     fn desired_lease_tokens(
         &self,
         budget: u64,
+        days_in_period: u64,
         spent_and_reserved: u64,
         replicas: u32,
         has_waiting_requests: bool,
@@ -111,6 +173,8 @@ impl Quota {
             true => remaining.div_ceil(2),
             false => remaining / (2 * u64::from(replicas.max(1))),
         };
+        // A replica that is lost strands its share until the period ends.
+        let slice = slice.min(budget.div_ceil(days_in_period));
         let unused = self.granted.saturating_sub(spent_and_reserved);
         let is_adequate = self.is_confirmed && (slice.div_ceil(2)..=2 * slice).contains(&unused);
         (!is_adequate).then_some(spent_and_reserved + slice)
@@ -185,38 +249,35 @@ impl ApiKeyRegistry {
         let today = self.roll_over_day(now_ms);
         let mut reports = Vec::new();
         let all_limits = self.limits_by_quota();
+        let days = today..=utc_days_since_epoch(now_ms + PREFETCH_MS);
+        let spending = self.spending.usage.keys().filter(|it| it.last_day >= today);
+        let mut spending: BTreeMap<_, _> = spending.map(|it| (it.clone(), None)).collect();
+        let budgets = days.clone().flat_map(|day| self.spending_limits(day));
+        spending.extend(budgets.map(|(quota, limit)| (quota, Some(limit))));
         let Some(shared) = &mut self.shared else { return reports };
         shared.days.retain(|day, _| *day >= today);
         if is_stopping {
             shared.days.clear();
             shared.lease_version += 1;
         }
-        for day in today..=utc_days_since_epoch(now_ms + PREFETCH_MS) {
-            let quotas = shared.days.entry(day).or_default();
+        for day in days {
             for (account, limits) in &all_limits {
-                let quota = match quotas.get_mut(account) {
-                    Some(quota) => quota,
-                    None => quotas.entry(account.clone()).or_default(),
-                };
-                let mut no_usage = Default::default();
-                let usage =
-                    self.today.get_mut(account).filter(|_| day == today).unwrap_or(&mut no_usage);
-                let (spent, committed) = (usage.spent, usage.spent + usage.reserved);
-                let requests = std::mem::take(&mut usage.unreported_requests);
-                let has_waiters = std::mem::take(&mut usage.has_lease_waiters);
-                let lease = limits.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
-                    quota.desired_lease_tokens(budget, committed, shared.replicas, has_waiters)
-                });
-                if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
-                    quota.granted = smaller;
-                    shared.lease_version += 1;
-                }
-                if lease.is_some() || requests > 0 || spent != quota.reported {
-                    quota.reported = spent;
-                    let account = account.clone();
-                    reports.push(ReplicaUsageReport { day, account, spent, requests, lease });
-                }
+                let usage = self.today.get_mut(account).filter(|_| day == today);
+                let budget = limits.tokens_per_day.filter(|_| !is_stopping);
+                reports.extend(shared.take_report(day, account, budget, 1, usage));
             }
+        }
+        for (quota, budget) in spending {
+            let (usage, budget) =
+                (self.spending.usage.get_mut(&quota), budget.filter(|_| !is_stopping));
+            let report = shared.take_report(
+                quota.last_day,
+                &quota.lease_name(),
+                budget,
+                quota.days(),
+                usage,
+            );
+            reports.extend(report.map(|it| ReplicaUsageReport { budget, ..it }));
         }
         reports
     }

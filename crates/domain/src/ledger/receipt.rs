@@ -60,6 +60,7 @@ impl UsageReceipt {
             key.verify(SignaturePurpose::Usage, &signing_bytes, &signature).is_ok()
         };
         self.provider != self.consumer
+            && self.usage == self.usage.without_cost()
             && self
                 .usage
                 .to_counter_array()

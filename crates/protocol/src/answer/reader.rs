@@ -187,7 +187,9 @@ impl AnswerReader {
         let mut summary = take(&mut self.summary);
         summary.withheld =
             summary.withheld.or(self.keeps_events.then_some(Withheld::Events(events)));
-        let count = |pointer: &str| Value::Object(self.usage.clone()).pointer(pointer)?.as_u64();
+        let usage = Value::Object(take(&mut self.usage));
+        summary.usage_details = crate::usage::UsageDetails::read(&usage);
+        let count = |pointer: &str| usage.pointer(pointer)?.as_u64();
         (summary.input_tokens, summary.cached_tokens, summary.output_tokens) = match self.api {
             Api::Chat => {
                 let input = count("/prompt_tokens");
@@ -204,7 +206,6 @@ impl AnswerReader {
             ),
             Api::Messages => {
                 // The work of compacting a conversation is reported only among the iterations.
-                let usage = Value::Object(self.usage.clone());
                 let iterations = || usage["iterations"].as_array().into_iter().flatten();
                 let total = |of: fn(&Value) -> Option<u64>| {
                     of(&usage).max(iterations().filter_map(of).reduce(u64::saturating_add))
@@ -247,6 +248,19 @@ impl AnswerReader {
         for usage in [&object["x_groq"]["usage"], &object["usage"]] {
             let counts = usage.as_object().into_iter().flatten().filter(|(_, it)| !it.is_null());
             self.usage.extend(counts.map(|(key, it)| (key.clone(), it.clone())));
+        }
+        if object["usage"].is_object() {
+            // OpenAI charges for both, and reports neither in the usage.
+            let items = object["output"].as_array().into_iter().flatten();
+            let searches = items.filter(|it| {
+                type_of(it) == "web_search_call" && ["", "search"].contains(&type_of(&it["action"]))
+            });
+            if let searches @ 1.. = searches.count() {
+                let counts = json!({ "web_search_requests": searches });
+                self.usage.insert("server_tool_use".to_owned(), counts);
+            }
+            self.usage
+                .extend(object.get("service_tier").map(|it| ("service_tier".into(), it.clone())));
         }
         if self.hides_cache_usage && object["usage"].is_object() {
             let usage = Value::Object(self.usage.clone());

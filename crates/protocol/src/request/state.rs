@@ -21,7 +21,17 @@ const HOSTED_TOOL_PREFIXES: [&str; 7] =
 const HOSTED_TOOL_FIELDS: [&str; 4] =
     ["mcp_servers", "web_search_options", "plugins", "search_parameters"];
 
+fn is_hosted_tool(tool: &Value) -> bool {
+    HOSTED_TOOL_PREFIXES.iter().any(|prefix| type_of(tool).starts_with(prefix))
+}
+
 impl ClientRequest {
+    /// Whether the request offers tools that the provider runs.
+    pub fn has_hosted_tools(&self) -> bool {
+        HOSTED_TOOL_FIELDS.iter().any(|it| self.body.contains_key(*it))
+            || self.field("tools").as_array().is_some_and(|it| it.iter().any(is_hosted_tool))
+    }
+
     /// Removes the tools that the provider runs, since no limit bounds the input tokens that they add.
     pub fn omit_hosted_tools(&mut self) {
         let omitted = &mut self.omitted_hosted_tools;
@@ -29,10 +39,9 @@ impl ClientRequest {
             omitted.extend(self.body.shift_remove(name).map(|_| name.to_owned()));
         }
         let Some(tools) = self.body.get_mut("tools").and_then(Value::as_array_mut) else { return };
-        let is_hosted = |it: &mut Value| {
-            HOSTED_TOOL_PREFIXES.iter().any(|prefix| type_of(it).starts_with(prefix))
-        };
-        omitted.extend(tools.extract_if(.., is_hosted).map(|it| type_of(&it).to_owned()));
+        omitted.extend(
+            tools.extract_if(.., |it| is_hosted_tool(it)).map(|it| type_of(&it).to_owned()),
+        );
         if omitted.is_empty() {
             return;
         }

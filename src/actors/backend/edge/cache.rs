@@ -34,10 +34,14 @@ use tracing::{info, warn};
 use crate::actor::{ChildProcesses, run_blocking};
 use crate::actors::backend::edge::NAME;
 use crate::actors::backend::edge::history::EngineProcessHistory;
-use crate::actors::backend::edge::settings::EdgeSettings;
+use crate::actors::backend::edge::settings::{
+    EdgeSettings, default_keep_alive, model_settings, unmatched_model_settings_names,
+};
 use crate::messages::event::EventBus;
 use crate::messages::supervisor::ActorInfo;
 use crate::metrics::PromptCacheMeter;
+use crate::reloadable::Reloadable;
+use bizra_config::{EdgeConfig, ModelSettings};
 
 /// Maximum age of the cached list of model files. A change of the model directory or a request for an unknown model
 /// triggers an earlier rescan.
@@ -71,6 +75,8 @@ pub(super) struct EdgeSharedState {
     scanner: ModelScanner,
     pub(super) data_dir: PathBuf,
     settings: EdgeSettings,
+    /// Source of the per-model settings.
+    pub(super) config: Reloadable<EdgeConfig>,
     /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU
     /// probe.
     gpu_probe: Mutex<Option<CachedLlamaGpuProbe>>,
@@ -100,6 +106,7 @@ impl EdgeSharedState {
             break_even_lengths: Mutex::new(EngineBreakEvenTable::read(&data_dir)),
             was_opened: AtomicBool::new(false),
             data_dir,
+            config: settings.config.clone().into(),
             settings,
         }
     }
@@ -136,6 +143,8 @@ struct CachedLlamaGpuProbe {
 struct ModelCacheState {
     scanned: Arc<[ScannedModel]>,
     scanned_at: Option<Instant>,
+    /// Configuration from which the scanned models have their settings.
+    scanned_config: Option<Arc<EdgeConfig>>,
     /// Fingerprint (inode, size, modification time) of the model directory at the last scan.
     dir_fingerprint: Option<FileSetFingerprint>,
     loads: BTreeMap<LoadedModelKey, watch::Sender<ModelLoadState>>,
@@ -157,6 +166,8 @@ struct LoadedModelKey {
     purpose: EngineProcessPurpose,
     /// Path of the llama.cpp binary at load time.
     program: Option<PathBuf>,
+    /// Hash of the per-model settings that an engine gets when it starts.
+    settings: u64,
 }
 
 /// Load progress of a model.
@@ -255,6 +266,7 @@ impl ModelCache {
         let state = ModelCacheState {
             scanned: Arc::from([]),
             scanned_at: None,
+            scanned_config: None,
             dir_fingerprint: None,
             loads: BTreeMap::new(),
             histories: BTreeMap::new(),
@@ -352,12 +364,7 @@ impl ModelCache {
         if self.shared.was_opened.swap(true, Ordering::Relaxed) {
             sleep(RELOAD_DELAY).await;
         }
-        for name in self
-            .settings()
-            .unmatched_model_settings_names(&self.rescan_models_if_stale(SCAN_INTERVAL).await)
-        {
-            warn!(actor = NAME, name, "inference.edge.model_settings names an unknown model");
-        }
+        self.rescan_models_if_stale(SCAN_INTERVAL).await;
         match self.find_model_or_default(None).await {
             // A request came first. Loading the default now could evict the model that it asked for.
             Ok(_) if self.has_running_or_starting_engine() || self.is_generating() => {}
@@ -666,7 +673,7 @@ impl ModelCache {
         }
         let (load, receiver) = watch::channel(ModelLoadState::Loading);
         state.loads.insert(key.clone(), load);
-        let default = (Instant::now(), self.settings().keep_alive(model));
+        let default = (Instant::now(), default_keep_alive(model));
         let (_, keep_alive) = *state.keep_alives.entry(key.clone()).or_insert(default);
         let history = state.histories.entry(key.clone());
         history
@@ -928,9 +935,13 @@ impl ModelCache {
 
     /// Returns the available models, rescanning if the last scan is older than `max_age` or the directory changed.
     async fn rescan_models_if_stale(self: &Arc<Self>, max_age: Duration) -> Arc<[ScannedModel]> {
+        let config = self.shared.config.get();
+        let is_same_config =
+            |state: &ModelCacheState| state.scanned_config.as_ref() == Some(&config);
         let cached_fingerprint = {
             let state = self.state();
-            let is_recent = state.scanned_at.is_some_and(|at| at.elapsed() < max_age);
+            let is_recent =
+                state.scanned_at.is_some_and(|at| at.elapsed() < max_age) && is_same_config(&state);
             is_recent.then_some(state.dir_fingerprint)
         };
         let cache = Arc::clone(self);
@@ -943,14 +954,35 @@ impl ModelCache {
         });
         let scan_result = scan_task.await;
         let mut state = self.state();
-        if let Ok(Some((dir_fingerprint, models))) = scan_result {
-            state.scanned = models.into();
-            state.scanned_at = Some(Instant::now());
-            state.dir_fingerprint = dir_fingerprint;
-            state.forget_models_without_files();
-            self.expiry_changed.notify_waiters();
+        let Ok(Some((dir_fingerprint, mut models))) = scan_result else {
+            return Arc::clone(&state.scanned);
+        };
+        for model in &mut models {
+            model.overrides = Arc::new(model_settings(&config, model));
         }
-        Arc::clone(&state.scanned)
+        if !is_same_config(&state) {
+            for name in unmatched_model_settings_names(&config, &models) {
+                warn!(actor = NAME, name, "inference.edge.model_settings names an unknown model");
+            }
+        }
+        let models: Arc<[ScannedModel]> = models.into();
+        let previous = std::mem::replace(&mut state.scanned, Arc::clone(&models));
+        state.scanned_at = Some(Instant::now());
+        state.scanned_config = Some(config);
+        state.dir_fingerprint = dir_fingerprint;
+        state.forget_models_without_files();
+        drop(state);
+        for model in models.iter() {
+            let keep_alive = default_keep_alive(model);
+            if previous
+                .iter()
+                .any(|it| it.name == model.name && default_keep_alive(it) != keep_alive)
+            {
+                self.set_keep_alive(model, keep_alive);
+            }
+        }
+        self.expiry_changed.notify_waiters();
+        models
     }
 }
 
@@ -1025,7 +1057,7 @@ impl ModelCacheState {
         }
     }
 
-    /// Whether the last scan found the same file and engine.
+    /// Whether the last scan found the same file, engine and settings.
     fn has_file(&self, key: &LoadedModelKey) -> bool {
         self.scanned.iter().any(|model| {
             model.header.is_ok()
@@ -1057,7 +1089,10 @@ impl LoadedModelKey {
 
     fn for_model(scanned_model: &ScannedModel) -> Self {
         let ScannedModel { source, fingerprint, purpose, .. } = scanned_model;
+        let ModelSettings { context, kv_cache_type, threads, engine_args, .. } =
+            &*scanned_model.overrides;
         Self {
+            settings: hash((context, kv_cache_type, threads, engine_args)),
             name: source.display_name(),
             fingerprint: *fingerprint,
             purpose: *purpose,

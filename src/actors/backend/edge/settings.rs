@@ -23,6 +23,7 @@ const ENCODER_CONTEXT_MAX: usize = 2048;
 /// Immutable settings for all models that the node runs itself (the `edge` tier).
 #[derive(Debug)]
 pub(super) struct EdgeSettings {
+    /// The configuration at startup. Per-model settings come with each [`ScannedModel`], since they can be reloaded.
     pub(super) config: EdgeConfig,
     /// Main memory for all loaded models, in bytes.
     pub(super) ram_bytes: u64,
@@ -52,11 +53,32 @@ fn settings_apply_to_model(settings: &ModelSettings, scanned_model: &ScannedMode
         .any(|name| is_same_model(name, &settings.name))
 }
 
-impl EdgeSettings {
-    fn overrides_for(&self, scanned_model: &ScannedModel) -> Option<&ModelSettings> {
-        self.config.model_settings.iter().find(|it| settings_apply_to_model(it, scanned_model))
-    }
+/// Returns the settings of `model` in `config`, with its idle timeout filled in.
+pub(super) fn model_settings(config: &EdgeConfig, model: &ScannedModel) -> ModelSettings {
+    let entry = config.model_settings.iter().find(|it| settings_apply_to_model(it, model));
+    let mut settings = entry.cloned().unwrap_or_default();
+    settings.idle_seconds.get_or_insert(config.idle_seconds);
+    settings
+}
 
+/// Returns the model's default keep-alive, which a request may override.
+pub(super) fn default_keep_alive(model: &ScannedModel) -> KeepAlive {
+    KeepAlive::from_seconds(model.overrides.idle_seconds.unwrap_or_default() as f64)
+}
+
+/// Returns the names in `model_settings` that match none of `models`.
+pub(super) fn unmatched_model_settings_names<'c>(
+    config: &'c EdgeConfig,
+    models: &[ScannedModel],
+) -> Vec<&'c str> {
+    let overrides = config.model_settings.iter();
+    overrides
+        .filter(|it| !models.iter().any(|model| settings_apply_to_model(it, model)))
+        .map(|it| it.name.as_str())
+        .collect()
+}
+
+impl EdgeSettings {
     /// Returns the limits of the scheduler.
     pub(super) fn scheduler_limits(&self) -> Limits {
         let config = self.config.prompt_cache;
@@ -82,28 +104,10 @@ impl EdgeSettings {
         Limits { ram_bytes: self.ram_bytes, queued_max: self.queued_max, cache }
     }
 
-    /// Returns the names in `model_settings` that match none of `models`.
-    pub(super) fn unmatched_model_settings_names(&self, models: &[ScannedModel]) -> Vec<&str> {
-        let overrides = self.config.model_settings.iter();
-        overrides
-            .filter(|it| !models.iter().any(|model| settings_apply_to_model(it, model)))
-            .map(|it| it.name.as_str())
-            .collect()
-    }
-
     /// Returns the maximum number of concurrent requests: llama.cpp's number of slots if `server` is given, otherwise
     /// the configured `parallel` (at least 1).
     pub(super) fn concurrency_limit(&self, server: Option<&LlamaServerSettings>) -> usize {
         server.map_or(self.config.parallel.max(1), |server| server.parallel)
-    }
-
-    /// Returns the model's default keep-alive, which a request may override.
-    pub(super) fn keep_alive(&self, model: &ScannedModel) -> KeepAlive {
-        KeepAlive::from_seconds(
-            self.overrides_for(model)
-                .and_then(|it| it.idle_seconds)
-                .unwrap_or(self.config.idle_seconds) as f64,
-        )
     }
 
     /// Returns `requested` with the model's sampling defaults filled in, or `None` if nothing changes.
@@ -112,7 +116,7 @@ impl EdgeSettings {
         model: &ScannedModel,
         requested: &SamplingParams,
     ) -> Option<SamplingParams> {
-        let overrides = self.overrides_for(model)?;
+        let overrides = &model.overrides;
         let filled = SamplingParams {
             temperature: requested.temperature.or(overrides.temperature),
             top_k: requested.top_k.or(overrides.top_k),
@@ -149,9 +153,10 @@ impl EdgeSettings {
                 && it.no_chat_reason.is_none()
                 && !it.supports_reasoning
         });
-        let has_llama_cpp_overrides = self
-            .overrides_for(scanned_model)
-            .is_some_and(|it| it.kv_cache_type.is_some() || !it.engine_args.is_empty());
+        let has_llama_cpp_overrides = {
+            let it = &scanned_model.overrides;
+            it.kv_cache_type.is_some() || !it.engine_args.is_empty()
+        };
         is_plain_chat_model
             && !has_llama_cpp_overrides
             && self.speculative_decoding_mode(scanned_model) == SpeculativeDecoding::None
@@ -181,7 +186,7 @@ impl EdgeSettings {
 
     /// Converts a size of the KV cache at two bytes per element to the model's number format in llama.cpp.
     fn kv_bytes(&self, model: &ScannedModel, f16_bytes: u64) -> u64 {
-        let kv_cache_type = self.overrides_for(model).and_then(|it| it.kv_cache_type);
+        let kv_cache_type = model.overrides.kv_cache_type;
         f16_bytes.saturating_mul(kv_cache_type.unwrap_or_default().name_and_block_bytes().1) / 64
     }
 
@@ -221,20 +226,18 @@ impl EdgeSettings {
         scanned_model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> usize {
-        let context_tokens = match (
-            self.overrides_for(scanned_model).and_then(|it| it.context),
-            llama_cpp_settings_for_model(scanned_model),
-        ) {
-            (_, None) if header.kind.is_embedding_or_rerank() => header.context_length,
-            (Some(tokens), _) => tokens,
-            (None, None) => self.limits.context_tokens_max,
-            (None, Some(_)) if header.kind.is_embedding_or_rerank() => ENCODER_CONTEXT_MAX,
-            (None, Some(_)) => self.memory_budget(scanned_model).choose_context_length(
-                self.fixed_bytes(scanned_model, header, header.context_length),
-                self.kv_bytes_per_token(scanned_model, header),
-                header.context_length,
-            ),
-        };
+        let context_tokens =
+            match (scanned_model.overrides.context, llama_cpp_settings_for_model(scanned_model)) {
+                (_, None) if header.kind.is_embedding_or_rerank() => header.context_length,
+                (Some(tokens), _) => tokens,
+                (None, None) => self.limits.context_tokens_max,
+                (None, Some(_)) if header.kind.is_embedding_or_rerank() => ENCODER_CONTEXT_MAX,
+                (None, Some(_)) => self.memory_budget(scanned_model).choose_context_length(
+                    self.fixed_bytes(scanned_model, header, header.context_length),
+                    self.kv_bytes_per_token(scanned_model, header),
+                    header.context_length,
+                ),
+            };
         context_tokens.min(header.context_length)
     }
 
@@ -266,10 +269,8 @@ impl EdgeSettings {
         header: &ModelHeaderInfo,
         state_dir: Option<PathBuf>,
     ) -> Option<LlamaServerSettings> {
-        let (server, overrides) = (
-            llama_cpp_settings_for_model(model)?,
-            self.overrides_for(model).cloned().unwrap_or_default(),
-        );
+        let (server, overrides) =
+            (llama_cpp_settings_for_model(model)?, ModelSettings::clone(&model.overrides));
         let memory = self.memory_budget(model);
         let is_fitted = memory.gpu_bytes > 0 && !memory.is_unified && overrides.context.is_none();
         let context_min = memory.gpu_context_min(self.kv_bytes_per_token(model, header));
@@ -297,9 +298,8 @@ impl EdgeSettings {
         header: &ModelHeaderInfo,
         state_dir: Option<PathBuf>,
     ) -> BuiltInEngineSettings {
-        let overrides = self.overrides_for(model);
-        let context_tokens_max =
-            overrides.and_then(|it| it.context).unwrap_or(self.limits.context_tokens_max);
+        let overrides = &model.overrides;
+        let context_tokens_max = overrides.context.unwrap_or(self.limits.context_tokens_max);
         let context_tokens_max = context_tokens_max.min(header.context_length);
         let slots = self.concurrency_limit(model.llama_settings.as_deref());
         // The built-in engine's KV cache is f32, where llama.cpp uses f16, and a running request has a second copy of
@@ -318,7 +318,7 @@ impl EdgeSettings {
                 .saturating_mul(2)
                 .saturating_add(1 << 30),
             limits: GenerateLimits { context_tokens_max, ..self.limits },
-            threads: overrides.and_then(|it| it.threads),
+            threads: overrides.threads,
             is_encoder: header.kind.is_embedding_or_rerank(),
             slots,
             state_dir,

@@ -227,7 +227,7 @@ class Node:
     def stop(self) -> None:
         """Shuts the node down gracefully and waits. Accepted calls finish; streams are cut off.
 
-        Takes at most ``supervisor.shutdown_seconds`` (25); actors still running then are killed.
+        Takes at most ``supervisor.shutdown_seconds`` (312); actors still running then are killed.
         Later calls raise :class:`bizra.Unavailable` with the code ``NODE_STOPPED``. Idempotent.
         """
         self._port.stop().wait()

@@ -269,6 +269,7 @@ fn a_model_is_found_by_all_its_names_in_any_spelling() {
         supports_images: false,
         request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
         footprint: Default::default(),
+        is_external: false,
         is_demo: false,
         name: name.to_owned(),
         aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),

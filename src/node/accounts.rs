@@ -1,0 +1,45 @@
+//! Connects the budgets to the usage ledger, and to the places where the owner sees alerts.
+
+use std::sync::Arc;
+
+use bizra_domain::ledger::{ApiKeyRegistry, BudgetStatus};
+use bizra_store::{Store, StoreError};
+use serde_json::json;
+use tracing::warn;
+
+use crate::adapters::webhook::Webhook;
+use crate::messages::accounts::{ClientAccounts, LedgerWrite};
+use crate::messages::event::{Event, EventBus, InferenceEvent};
+use crate::metrics::Metrics;
+
+pub(super) fn build(
+    registry: ApiKeyRegistry,
+    store: &Arc<Store>,
+    metrics: &Metrics,
+    events: &EventBus,
+    webhook: Option<Webhook>,
+) -> ClientAccounts {
+    // A request must not keep the store open.
+    let store = Arc::downgrade(store);
+    let write_ledger_entry = move |debit| -> LedgerWrite {
+        let write = store.upgrade().map(|store| store.record_usage(debit));
+        Box::pin(async {
+            async { write.ok_or(StoreError::Closed)?.await }.await.map_err(|it| it.to_string())
+        })
+    };
+    let (events, runtime) = (events.clone(), tokio::runtime::Handle::current());
+    let send_alert = move |budget: BudgetStatus| {
+        warn!(%budget, "a budget is nearly spent");
+        if let Some(webhook) = webhook.clone() {
+            // `text` is the field that incoming webhooks of chat apps display.
+            let body = json!({ "text": format!("Budget alert: {budget}."), "findings": [], "budget": budget });
+            runtime.spawn(async move {
+                if let Err(reason) = webhook.post(&body).await {
+                    warn!(reason, "alert not delivered: webhook post failed");
+                }
+            });
+        }
+        events.publish(Event::Inference(InferenceEvent::BudgetNearlySpent(budget)));
+    };
+    ClientAccounts::new(registry, metrics.usage_ledger_meter(), write_ledger_entry, send_alert)
+}
