@@ -21,8 +21,8 @@ def conversation(size, is_new=False):
     return {"model": "m", "stream": True, "max_tokens": 200, "messages": messages}
 
 
-def compare_gateway(name, gateway, model, options):
-    gateways = [Node(model.settings(parallel=256)).start().ready("/v1/models", b'"m"'), gateway]
+def compare_gateway(name, gateway, model, options, settings=None):
+    gateways = [Node(settings or model.settings(parallel=256)).start().ready("/v1/models", b'"m"'), gateway]
     short = conversation(0)
 
     def compare_cpu(label, body, connections):
