@@ -88,8 +88,16 @@ impl ConfigActor {
             run_blocking(move || source.load()).await.map_err(|it| invalid(it.to_string()))?;
         let running = self.running.get();
         let next = running.with_reloadable_settings_of(&new);
-        let started = node.apply(&next, &sources).await.map_err(invalid)?;
         let applied = running.changed_keys(&next);
+        // An editor may be replacing the file. Its absence must not remove every backend and budget.
+        if let Some(path) = file.source.path().ok().filter(|it| !applied.is_empty() && !it.exists())
+        {
+            return Err(invalid(format!(
+                "{} is missing; to return to the defaults, create it empty",
+                path.display()
+            )));
+        }
+        let started = node.apply(&next, &sources).await.map_err(invalid)?;
         let needs_restart = file.loaded.with_reloadable_settings_of(&new).changed_keys(&new);
         self.running.set(next);
         info!(

@@ -176,7 +176,6 @@ impl ReloadableParts {
             let ModelServerConfig { usd_per_day, usd_per_month, .. } = it.config;
             (it.ledger_name(), SpendingLimits { usd_per_day, usd_per_month })
         });
-        let budgets = budgets.filter(|(_, it)| *it != SpendingLimits::default());
         let budgets = budgets.chain([(NODE_SCOPE.to_owned(), config.inference.budget)]).collect();
         self.accounts.lock_key_registry().set_spending_limits(budgets);
         self.accounts.wake_budget_waiters();

@@ -65,14 +65,18 @@ def test_never_external_wins(node, chain):
 def test_a_conversation_stays_with_its_model_until_that_fails(node, chain):
     first, second, own = chain
     own.before_answer = lambda body: FAILURES["unavailable"]
-    assert outcome(node.chat("own", "Hi."))[0] == "b"
+    assert outcome(node.chat("own", "Hi.", max_tokens=10))[0] == "b"
     own.before_answer = lambda body: None
     assert node.reload(node.file.read_text())[0] == 200
-    assert outcome(node.chat("own", "Hi.", "Yes?", "More.")) == ("b", [("own", "conversation")])
-    assert outcome(node.chat("own", "Other.", "Yes?", "More."))[0] == "own"
-    assert outcome(node.chat("own", "Hi.", "Yes?", "More.", key=node.create_key("ann")))[0] == "own"
+    # Another conversation with the same opening is answered by the first model.
+    assert outcome(node.chat("own", "Hi.", max_tokens=3))[0] == "own"
+    turns = "Hi.", "word " * 10, "More."
+    assert outcome(node.chat("own", *turns)) == ("b", [("own", "conversation")])
+    assert outcome(node.chat("own", "Hi.", "word word word", "More.", max_tokens=4))[0] == "own"
+    assert outcome(node.chat("own", "Other.", *turns[1:]))[0] == "own"
+    assert outcome(node.chat("own", *turns, key=node.create_key("ann")))[0] == "own"
     second.before_answer = lambda body: FAILURES["unavailable"]
-    assert outcome(node.chat("own", "Hi.", "Yes?", "More.")) == ("own", [("b", "unavailable")])
+    assert outcome(node.chat("own", *turns)) == ("own", [("b", "unavailable")])
 
     # Text of two models is never joined, but the client's retry goes to the next.
     first.halfway, second.before_answer = lambda body: True, lambda body: None
@@ -84,7 +88,8 @@ def test_a_model_that_keeps_the_caller_waiting_is_passed_over(node, chain):
     _, second, own = chain
     has_started, may_finish = threading.Event(), threading.Event()
     own.before_answer = lambda body: has_started.set() or not may_finish.wait(60)
-    assert outcome(node.chat("impatient", stream=True)) == ("b", [("own", "wait")])
+    for stream in True, False:
+        assert outcome(node.chat("impatient", stream=stream)) == ("b", [("own", "wait")])
 
     has_started.clear()
     blocker = threading.Thread(target=node.chat, args=("gpu/own",))
@@ -95,3 +100,18 @@ def test_a_model_that_keeps_the_caller_waiting_is_passed_over(node, chain):
     second.before_answer = lambda body: may_finish.set() or FAILURES["unavailable"]
     assert outcome(node.chat("impatient")) == ("own", [("b", "unavailable")])
     blocker.join()
+
+
+def test_a_request_for_a_local_model_reaches_anthropic_or_says_why_not(node, chain):
+    _, second, own = chain
+    own.before_answer = lambda body: FAILURES["unavailable"]
+    status, answer = node.chat("own", temperature=1.2, frequency_penalty=0.5)
+    assert status == 200 and "temperature" not in second.requests[0]
+    assert all(it in json.dumps(answer["bizra"]["substitutions"]) for it in ("temperature", "frequency_penalty"))
+    own.before_answer = lambda body: FAILURES["rejected"]
+    assert "own (rejected), b (unsupported)" in node.chat("own", logit_bias={"7": 1})[1]["error"]["message"]
+
+
+def test_a_chain_cannot_contain_an_alias(node, chain):
+    status, error = node.reload(node.file.read_text().replace("[inference.aliases]", '[inference.aliases]\nmine = "own"\nnest = ["mine", "b"]'))
+    assert status == 409 and "the alias mine" in error["error"]

@@ -103,6 +103,41 @@ def test_work_that_the_provider_does_not_show_or_report_is_charged(node, provide
     assert node.spent_nanousd() > 10_000 * CENT
 
 
+def test_every_field_of_a_prompt_counts_and_zero_usage_is_not_free(node, provider):
+    cloud, text = provider(["m"]), "word " * 5000
+    node.start("[inference.prices]\nm = { input = 100, output = 0 }\n" + cloud.toml("cloud"))
+    key, schema = node.create_key("ann", usd_per_day=0.1), {"type": "object", "description": text}
+    for fields in (
+        {"response_format": {"type": "json_schema", "json_schema": {"name": "a", "schema": schema}}},
+        {"tools": [{"type": "custom", "custom": {"name": "a", "description": text}}]},
+        {"x_unknown": text},
+    ):
+        assert node.chat("m", key=key, max_tokens=10, **fields)[0] == 429, list(fields)
+    cloud.usage = {"prompt_tokens": 0, "completion_tokens": 0}
+    assert node.chat("m", text)[1]["bizra"]["cost"]["nanousd"] > 40 * CENT
+
+
+def test_the_limit_of_a_budget_is_lowered_for_a_provider_and_never_lifted(node, provider):
+    cloud = provider(["m"])
+    node.start("[inference.prices]\nm = { input = 0, output = 10 }\n" + cloud.toml("cloud", "usd_per_day = 0.3"))
+    cloud.before_answer = lambda body: body.get("max_tokens") and (400, {"message": "max_tokens must exceed the reasoning budget"})
+    assert node.chat("m")[0] == 400 and all("max_tokens" in it for it in cloud.requests)
+    cloud.before_answer = lambda body: body["max_tokens"] > 16384 and (400, {"message": "max_tokens is too large; at most 16384"})
+    assert node.chat("m")[0] == 200 and cloud.requests[-1]["max_tokens"] == 16384
+
+
+def test_removing_a_provider_does_not_lift_its_budget(node, provider):
+    cloud, is_removed = provider(["m"]), threading.Event()
+    node.start(PRICES + cloud.toml("cloud", "usd_per_day = 1"))
+    cloud.before_answer = lambda body: not is_removed.wait(60)
+    with concurrent.futures.ThreadPoolExecutor(6) as pool:
+        calls = [pool.submit(node.chat, "m", max_tokens=100) for _ in range(6)]
+        eventually(lambda: cloud.requests)
+        node.cli("providers", "rm", "cloud")
+        is_removed.set()
+    assert [it.result()[0] for it in calls].count(200) == 1
+
+
 def test_a_downloaded_price_table_comes_before_the_built_in_one(node, provider):
     cloud, file = provider(["gpt-4o", "gpt-4o-mini", "gpt-new"]), node.data / "download.json"
     node.start(cloud.toml("openai"))

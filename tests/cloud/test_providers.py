@@ -57,6 +57,24 @@ def test_a_model_list_is_only_a_hint(node, provider):
     assert "accepts the key" in node.cli("providers", "test", "bare")
 
 
+def test_a_public_model_list_does_not_prove_a_key(node, provider):
+    cloud = provider(["m"])
+    cloud.keys.add("")
+    cloud.before_answer = lambda body: (401, {"message": "wrong key"})
+    node.start(cloud.toml("cloud"))
+    assert "refused the API key" in node.cli("providers", "test", "cloud", exit_code=1)
+
+
+def test_the_recipient_of_a_callers_key_does_not_depend_on_load_or_on_the_setting_models(node, provider):
+    first, second, own = provider(["m"]), provider(["m", "n"]), "sk-callers-0123456789"
+    first.keys = second.keys = {own, ""}
+    servers = [it.toml(name, "forward_key = true", key="") for it, name in ((first, "a"), (second, "b"))]
+    node.start('[inference.aliases]\nchain = ["m", "b/n"]\n' + "".join(servers))
+    for model in "m", "m", "m", "m", "chain":
+        assert node.chat(model, headers={"x-api-key": own})[0] == 200
+    assert not second.requests
+
+
 def test_a_callers_key_reaches_one_provider_and_nothing_else(node, provider):
     first, second, paid = provider(["m"]), provider(["n"]), provider(["p"])
     forwarding = lambda server, name, api: server.toml(name, f'forward_key = true\nmodels = ["{name}"]', api, key="")

@@ -121,3 +121,13 @@ def test_a_shutdown_waits_for_running_answers(node, provider):
     eventually(lambda: '"seconds_max":301' in node.log())
     may_finish.set()
     assert b'"envelope"' in stream.read() and node.process.wait(60) == 0
+
+
+def test_a_missing_file_or_a_mistyped_url_sends_nothing_to_the_cloud(node, provider):
+    own, cloud = provider(["m"]), provider(["m"])
+    node.start(config := own.toml("gpu", external=False) + cloud.toml("cloud"))
+    assert node.chat("m")[0] == 200
+    node.file.unlink()
+    assert node.call("/api/v1/config/reload", {})[0] == 409
+    assert node.reload(config.replace(own.url, "http://127.0.0.1:9"))[0] == 200
+    assert node.chat("m")[0] == 503 and not cloud.requests

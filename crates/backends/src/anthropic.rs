@@ -105,8 +105,8 @@ impl AnthropicServer {
         let mut stream = ProviderStream::new(Api::Messages, response, request, self.timeouts);
         // A self-hosted server shares its cache between accounts, and a hit would confirm another user's prompt.
         stream.reader.hides_cache_usage = !request.is_outbound && request.cache_salt.is_some();
-        if request.original.is_none() && request.sampling.seed.is_some() {
-            stream.omitted_parameters.push("seed".to_owned());
+        if request.original.is_none() {
+            stream.omitted_parameters.extend(omitted_sampling_parameters(request));
         }
         Ok(stream)
     }
@@ -130,14 +130,27 @@ impl AnthropicServer {
     }
 }
 
-/// Returns the name of the first request parameter that the Messages API does not support, if any.
-pub fn unsupported_parameter(request: &InferenceRequest) -> Option<&'static str> {
+/// Returns the names of the sampling parameters that the Messages API cannot express. They only tune an answer, so a
+/// request that was written for a local model is served without them.
+fn omitted_sampling_parameters(request: &InferenceRequest) -> impl Iterator<Item = String> {
     let sampling = &request.sampling;
     let is_set = |value: Option<f64>, neutral: f64| value.is_some_and(|it| it != neutral);
     let parameters = [
+        ("seed", sampling.seed.is_some()),
+        ("temperature", sampling.temperature.is_some_and(|it| it > 1.0)),
+        ("min_p", is_set(sampling.min_p, 0.0)),
+        ("repeat_penalty", is_set(sampling.repeat_penalty, 1.0)),
+        ("frequency_penalty", is_set(sampling.frequency_penalty, 0.0)),
+        ("presence_penalty", is_set(sampling.presence_penalty, 0.0)),
+    ];
+    parameters.into_iter().filter(|it| it.1).map(|it| it.0.to_owned())
+}
+
+/// Returns the name of the first request parameter without which the Messages API would give another kind of answer.
+pub fn unsupported_parameter(request: &InferenceRequest) -> Option<&'static str> {
+    let parameters = [
         ("model", request.kind != InferenceRequestKind::Chat),
         ("logprobs", request.logprobs.is_some()),
-        ("temperature", sampling.temperature.is_some_and(|it| it > 1.0)),
         (
             "response_format",
             !matches!(
@@ -145,11 +158,7 @@ pub fn unsupported_parameter(request: &InferenceRequest) -> Option<&'static str>
                 None | Some(StructuredOutputFormat::JsonSchema(_))
             ),
         ),
-        ("logit_bias", !sampling.logit_bias.is_empty()),
-        ("min_p", is_set(sampling.min_p, 0.0)),
-        ("repeat_penalty", is_set(sampling.repeat_penalty, 1.0)),
-        ("frequency_penalty", is_set(sampling.frequency_penalty, 0.0)),
-        ("presence_penalty", is_set(sampling.presence_penalty, 0.0)),
+        ("logit_bias", !request.sampling.logit_bias.is_empty()),
     ];
     parameters.into_iter().find_map(|(name, is_used)| is_used.then_some(name))
 }
@@ -190,7 +199,7 @@ fn request_body(model: &str, request: &InferenceRequest) -> Value {
     without_nulls(json!({
         "model": model, "max_tokens": request.max_tokens, "stream": true,
         "system": system, "messages": messages, "tools": tools, "tool_choice": tool_choice,
-        "temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k.filter(|it| *it > 0),
+        "temperature": sampling.temperature.filter(|it| *it <= 1.0), "top_p": sampling.top_p, "top_k": sampling.top_k.filter(|it| *it > 0),
         "stop_sequences": Some(&request.stop).filter(|it| !it.is_empty()),
         "thinking": thinking, "output_config": Some(output).filter(|it| *it != json!({})),
     }))

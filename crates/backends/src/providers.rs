@@ -215,7 +215,7 @@ fn write(source: &ConfigSource, text: &str) -> Result<(), ProviderSetupError> {
     })
 }
 
-/// Checks that the provider `name` is reachable and accepts its key. That is free if it has a model list. Otherwise a
+/// Checks that the provider `name` is reachable and accepts its key. That is free if its model list needs a key. Otherwise a
 /// prompt for a few tokens goes to the first model in its `models`.
 ///
 /// # Errors
@@ -234,7 +234,9 @@ async fn test_server(server: &ConfiguredServer) -> Result<ProviderTest, Provider
                 format!("{host} refused the API key: {reason}")
             }
             ServerError::Unreachable(_) | ServerError::ResponseTimeout(_) => {
-                format!("{host} {error}; behind a proxy, the node needs HTTPS_PROXY")
+                format!(
+                    "{host} {error}; behind a proxy, check HTTPS_PROXY in the node's environment"
+                )
             }
             error => format!("{host} {error}"),
         })
@@ -253,6 +255,16 @@ async fn test_server(server: &ConfiguredServer) -> Result<ProviderTest, Provider
             .request_json(&format!("{}{path}", client.url().path()), None)
             .await
             .map_err(failed)?;
+    } else if key_accepted
+        && !listed.is_empty()
+        && (config.api_key.is_some() || config.api_key_file.is_some())
+    {
+        // A list that anybody can read proves nothing.
+        let mut keyless = server.clone();
+        (keyless.config.api_key, keyless.config.api_key_file) = (None, None);
+        if let Ok(client) = keyless.client() {
+            key_accepted = client.models(&[]).await.is_err();
+        }
     }
     let mut models = catalog.offered_models(listed);
     models.retain(|it| it.supports(InferenceRequestKind::Chat));

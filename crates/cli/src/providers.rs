@@ -232,9 +232,24 @@ pub(super) async fn run(
                     json!(ConfigReload::default())
                 }
             };
+            let models = match &client {
+                Some(client) => client.models().await.unwrap_or_default(),
+                None => Vec::new(),
+            };
+            // OpenRouter names its models after their makers.
+            let heir =
+                models.iter().find(|it| it.external && it.name.starts_with(&format!("{name}/")));
+            let warning = heir.map(|it| {
+                format!(
+                    "Names such as {} now go to {}.\n",
+                    escape_line(&it.name),
+                    escape_line(&it.backend)
+                )
+            });
             output.print(&outcome, |_| {
                 format!(
-                    "Removed {name}. Its key stays valid until you revoke it at the provider.\n"
+                    "Removed {name}. Its key stays valid until you revoke it at the provider.\n{}",
+                    warning.unwrap_or_default()
                 )
             })
         }

@@ -246,6 +246,16 @@ fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> 
             );
             return Err(invalid_value_error(key, reason));
         }
+        // It would be passed over as unknown, and the next model would get the prompts.
+        let is_alias = |model: &&String| {
+            inference.aliases.get(*model).is_some_and(|it| !it.models.contains(model))
+        };
+        if let Some(model) = alias.models.iter().find(is_alias).filter(|_| alias.models.len() > 1) {
+            let reason = format!(
+                "a chain cannot contain the alias {model}; list its models, or write PROVIDER/MODEL"
+            );
+            return Err(invalid_value_error(key, reason));
+        }
         check_range(key + ".wait_seconds", alias.wait_seconds.unwrap_or(1), 1..=SECONDS_MAX)?;
     }
     if let Some(name) = inference.prices.keys().find(|it| !is_model_pattern(it)) {

@@ -187,14 +187,22 @@ impl RemoteBackend {
     async fn clone_with_persisted_models(&self) -> Result<Self, StoreError> {
         let (name, mut persisted) = (self.name().to_owned(), None);
         if let Some(store) = &self.store {
-            persisted = store
-                .run_blocking(move |it| {
-                    it.read_row::<PersistedServerModels>(KeyValueTable::Servers, &name)
-                })
-                .await?;
+            let url = self.server.url().to_owned();
+            // Also after a change of its name or its URL. Otherwise a provider would get the prompts while it is down.
+            let read = move |it: &Store| match it
+                .read_row::<PersistedServerModels>(KeyValueTable::Servers, &name)?
+            {
+                None => Ok(it
+                    .rows_with_prefix::<PersistedServerModels>(KeyValueTable::Servers, "")?
+                    .into_iter()
+                    .find(|it| it.url == url)),
+                row => Ok(row),
+            };
+            persisted = store.run_blocking(read).await?;
         }
-        let names =
-            persisted.filter(|it| it.url == self.server.url()).into_iter().flat_map(|it| it.names);
+        let applies =
+            |row: &PersistedServerModels| !self.catalog.is_external || row.url == self.server.url();
+        let names = persisted.filter(applies).into_iter().flat_map(|it| it.names);
         let models = names.map(|name| ServerModelInfo {
             name,
             request_kinds: enabled_request_kinds(&[(InferenceRequestKind::Chat, true)]),

@@ -162,7 +162,9 @@ pub(super) struct FailoverRunner<'r> {
     budget_error: Option<InferenceError>,
     /// Whether another model is tried if this one fails.
     pub(super) has_fallback: bool,
-    /// Whether a backend is known to work on the request. For one that is not streamed, that it has left the queue.
+    /// Whether the request moves on to another model if no backend begins in time.
+    has_wait_limit: bool,
+    /// Whether a backend is known to work on the request. If it cannot show that, whether the request has left the queue.
     has_begun: Arc<AtomicBool>,
     /// Number of attempts before this run, for other models.
     earlier_attempts: usize,
@@ -186,6 +188,7 @@ impl<'r> FailoverRunner<'r> {
             meter: &router.meter,
             budget_error: None,
             has_fallback: false,
+            has_wait_limit: false,
             has_begun: Arc::default(),
             earlier_attempts: history.attempts.len(),
             history,
@@ -246,6 +249,7 @@ impl<'r> FailoverRunner<'r> {
         let Some(wait) = wait.filter(|_| !self.history.has_streamed()) else {
             return Some(self.run(steps).await);
         };
+        self.has_wait_limit = true;
         let has_begun = Arc::clone(&self.has_begun);
         let mut run = Box::pin(self.run(steps));
         match tokio::time::timeout(wait, &mut run).await {
@@ -626,7 +630,7 @@ impl<'r> FailoverRunner<'r> {
                 continue;
             }
             if let (Err(error), Some(bill)) = (&outcome, &mut bill)
-                && bill.withdraw_rejected_limit(request, error)
+                && bill.lower_rejected_limit(request, error)
             {
                 continue;
             }
@@ -674,6 +678,7 @@ impl<'r> FailoverRunner<'r> {
             deadline,
             generation_deadline,
             peer_timeouts,
+            has_wait_limit,
             ref progress,
             ref has_begun,
             ref mut history,
@@ -681,17 +686,18 @@ impl<'r> FailoverRunner<'r> {
         } = *self;
         let (started_at, backend, is_continued) =
             (Instant::now(), &pool.backends()[backend_index], history.has_streamed());
-        let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
-        let (sender, mut next_request) = (
-            progress.is_some().then_some(sender),
-            Box::new(history.transcript.continuation_request(request)),
-        );
+        let mut next_request = Box::new(history.transcript.continuation_request(request));
         next_request.original.take_if(|_| !router.forwards(backend, request));
         let takes_key = pool.server_rules(backend).is_some_and(|it| it.catalog.forwards_key);
         next_request.caller_key.take_if(|_| {
             !takes_key || *history.key_recipient.get_or_insert(backend_index) != backend_index
         });
         let is_forwarded = next_request.original.is_some();
+        // A server streams a translated request to the node even if the client does not want that.
+        let awaits_first_chunk =
+            has_wait_limit && progress.is_none() && !is_forwarded && !has_own_queue;
+        let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
+        let sender = (progress.is_some() || awaits_first_chunk).then_some(sender);
         let (mut next_request, mut outbound) =
             match router.redact_if_external(backend, next_request).await {
                 Ok(redacted) => redacted,
@@ -760,7 +766,7 @@ impl<'r> FailoverRunner<'r> {
                 history.queue_time += waited;
                 pool.meter().record_queue_time(backend.addr.name(), waited);
             }
-            has_begun.fetch_or(progress.is_none(), Ordering::Relaxed);
+            has_begun.fetch_or(progress.is_none() && !awaits_first_chunk, Ordering::Relaxed);
             let started_at = if has_own_queue { Instant::now() } else { started_at };
             // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
             let usage = |history: &BackendAttemptHistory, input_tokens: usize| {
@@ -781,6 +787,14 @@ impl<'r> FailoverRunner<'r> {
             }
             let is_known = |value: &str| request.any_message_contains(value);
             let (mut has_events, mut is_accepted) = (false, false);
+            while awaits_first_chunk && let Some(chunk) = chunks.recv().await {
+                has_begun.fetch_or(
+                    is_accepted
+                        || matches!(chunk, AnswerChunk::Text(_) | AnswerChunk::Reasoning(_)),
+                    Ordering::Relaxed,
+                );
+                is_accepted |= matches!(chunk, AnswerChunk::Producer(_));
+            }
             // The caller of this function detects a client disconnect.
             while let Some(chunk) = chunks.recv().await
                 && let Some(progress) = progress

@@ -90,6 +90,7 @@ impl<'r> ProviderBill<'r> {
                     + (files * FILE_TOKENS).max(files.min(1) * UNLIMITED_TOKENS),
                 ..expected
             };
+            most.input_tokens = most.input_tokens.max(expected.input_tokens);
             if request.original.as_ref().is_some_and(|it| it.has_hosted_tools()) {
                 most.input_tokens += UNLIMITED_TOKENS;
                 most.details.web_searches = HOSTED_SEARCHES;
@@ -135,8 +136,8 @@ impl<'r> ProviderBill<'r> {
         });
     }
 
-    /// Withdraws the limit of a budget if `error` says that the provider's own is lower. Returns whether it did.
-    pub(super) fn withdraw_rejected_limit(
+    /// Lowers the limit that a budget has set, if `error` says that it is too high. Returns whether it did.
+    pub(super) fn lower_rejected_limit(
         &mut self,
         request: &InferenceRequest,
         error: &BackendError,
@@ -147,7 +148,17 @@ impl<'r> ProviderBill<'r> {
             .any(|it| error.message.contains(it));
         let is_rejected =
             request.is_max_tokens_implicit && error.is_caused_by_request() && is_about_limit;
-        self.affordable_tokens.take_if(|it| is_rejected && *it > PROVIDER_LIMIT_MIN).is_some()
+        let Some(limit) =
+            self.affordable_tokens.as_mut().filter(|it| is_rejected && **it > PROVIDER_LIMIT_MIN)
+        else {
+            return false;
+        };
+        // Never withdrawn: a caller can provoke such an error with another parameter.
+        let numbers =
+            error.message.split(|it: char| !it.is_ascii_digit()).filter_map(|it| it.parse().ok());
+        let named = numbers.filter(|it| (PROVIDER_LIMIT_MIN..*limit).contains(it)).min();
+        *limit = named.unwrap_or(PROVIDER_LIMIT_MIN.max(*limit / 4));
+        true
     }
 
     /// Updates the estimate with a chunk of the answer.
@@ -277,7 +288,8 @@ fn expected_usage(request: &InferenceRequest) -> BilledUsage {
     let service_tier =
         request.original.as_ref().and_then(|it| service_tier(it.field("service_tier")));
     BilledUsage {
-        input_tokens: estimate::estimate_prompt_tokens(request) as u64
+        input_tokens: (estimate::estimate_prompt_tokens(request)
+            + estimate::estimate_other_input_tokens(request)) as u64
             + images * IMAGE_TOKENS
             + files * FILE_TOKENS,
         output_tokens: 0,

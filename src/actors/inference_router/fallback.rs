@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::inference::affinity::ConversationPrefixHash;
+use bizra_domain::inference::conversation::Role;
 use bizra_domain::inference::fallback::{Alias, FallbackChain, FallbackReason, LastTurn};
 use bizra_domain::inference::route::{RouteStep, alias_rank, find_model, is_same_model};
+use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
     GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier, UNTRANSLATABLE_FIELD,
 };
@@ -58,12 +60,28 @@ impl ConversationModels {
         self.models.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, key: u64, is_first_turn: bool) -> Option<LastTurn> {
+    /// Returns the key of a conversation at an answer with this text and these tool calls. Many conversations have the
+    /// same opening. Only letters and digits count, since clients trim text and rewrite ids.
+    fn key_after(&self, conversation_key: u64, text: &str, calls: &[ToolCall]) -> u64 {
+        let end =
+            calls.last().map_or(text, |it| &it.id).chars().rev().filter(|it| it.is_alphanumeric());
+        self.hasher.hash_one((conversation_key, end.take(64).collect::<String>()))
+    }
+
+    /// Returns the key of a conversation at the last answer in `request`.
+    fn key_of(&self, conversation_key: u64, request: &InferenceRequest) -> u64 {
+        match request.history.iter().rfind(|it| it.role() == Role::Assistant) {
+            Some(answer) => self.key_after(conversation_key, answer.text(), answer.tool_calls()),
+            None => conversation_key,
+        }
+    }
+
+    fn get(&self, key: u64) -> Option<LastTurn> {
         let mut models = self.lock();
         let (turn, at) = models.get(&key)?;
         let applies = match turn.broke_off {
             true => at.elapsed() < RETRY_WINDOW,
-            false => !is_first_turn && at.elapsed() < CONVERSATION_IDLE_MAX,
+            false => at.elapsed() < CONVERSATION_IDLE_MAX,
         };
         applies.then(|| turn.clone())
     }
@@ -75,12 +93,12 @@ pub(super) struct RequestRoute {
     chain: FallbackChain,
     /// The chain before any model was tried.
     initial_chain: FallbackChain,
-    /// Key in [`ConversationModels`], if the chain has several models.
+    /// Hash of the conversation's opening, if the chain has several models.
     conversation_key: Option<u64>,
     /// The backend that the client asked for, which `SERVER/MODEL` overwrites in the request.
     backend: Option<String>,
     conversation: ConversationPrefixHash,
-    /// Index of the chain's first backend that takes the caller's own API key.
+    /// Index of the backend that gets the caller's own API key.
     key_recipient: Option<usize>,
     /// `None` until the current model is planned.
     plan: Option<RoutePlan>,
@@ -105,6 +123,11 @@ impl RequestRoute {
                 actor = NAME,
                 model,
                 reason = reason.as_str(),
+                parameter = if let InferenceError::Unsupported { field, .. } = &error {
+                    *field
+                } else {
+                    ""
+                },
                 "model of a fallback chain passed over"
             );
         }
@@ -231,8 +254,8 @@ impl RouterService {
         conversation: ConversationPrefixHash,
         deadline: Deadline,
     ) -> Result<RequestRoute, InferenceError> {
-        let (mut chain, mut conversation_key, mut key_recipient) =
-            (FallbackChain::default(), None, None);
+        let (mut chain, mut conversation_key) = (FallbackChain::default(), None);
+        let mut models_in_order = Vec::from_iter(request.model.clone());
         if let Some((name, alias)) = self.find_alias(request, deadline).await {
             let models = &self.conversation_models;
             let key = || models.hasher.hash_one((&request.cache_salt, conversation, name));
@@ -243,16 +266,9 @@ impl RouterService {
                 );
                 return Err(InferenceError::Unsupported { field: "model", reason });
             }
-            // Not whichever is called first: the key must not reach the second because the first is down.
-            key_recipient = alias.models.iter().find_map(|model| {
-                self.pool.backends().iter().position(|backend| {
-                    self.pool
-                        .server_rules(backend)
-                        .is_some_and(|it| it.catalog.forwards_key && it.catalog.covers(model))
-                })
-            });
+            models_in_order.clone_from(&alias.models);
             let last_turn =
-                conversation_key.and_then(|key| models.get(key, request.history.is_empty()));
+                conversation_key.and_then(|key| models.get(models.key_of(key, request)));
             chain = FallbackChain::new(alias, last_turn.as_ref());
         }
         let mut route = RequestRoute {
@@ -261,11 +277,48 @@ impl RouterService {
             conversation_key,
             backend: request.backend.clone(),
             conversation,
-            key_recipient,
+            key_recipient: self.find_key_recipient(request, &models_in_order, deadline).await,
             plan: None,
         };
         self.plan_current_model(&mut route, request, client, deadline).await?;
         Ok(route)
+    }
+
+    /// Returns the index of the backend that gets the caller's own API key: the first in the configuration that takes
+    /// such keys and may have the first of `models`. Health plays no part, or an outage would send the key elsewhere.
+    async fn find_key_recipient(
+        &self,
+        request: &InferenceRequest,
+        models: &[String],
+        deadline: Deadline,
+    ) -> Option<usize> {
+        request.caller_key.as_ref()?;
+        let backends = self.pool.backends();
+        let catalog = |index: usize| {
+            let is_allowed =
+                request.backend.as_ref().is_none_or(|it| backends[index].addr.has_name(it));
+            self.pool
+                .server_rules(&backends[index])
+                .map(|it| &it.catalog)
+                .filter(|it| is_allowed && it.forwards_key)
+        };
+        let candidates: Vec<_> =
+            (0..backends.len()).filter_map(|it| Some((it, catalog(it)?))).collect();
+        if candidates.len() < 2 {
+            return candidates.first().map(|it| it.0);
+        }
+        let lists = self.model_lists.refresh_without_aliases(deadline).await;
+        models.iter().find_map(|model| {
+            if let Some((index, _)) = self.split_server_name(model, request) {
+                return catalog(index).map(|_| index);
+            }
+            let may_have = candidates.iter().find(|(index, catalog)| {
+                catalog.declares(model)
+                    || find_model(&lists[*index], model).is_some()
+                    || catalog.patterns.is_empty() && !self.model_lists.has_listed_models(*index)
+            });
+            may_have.map(|it| it.0)
+        })
     }
 
     /// Plans the current model of `route` unless it has a plan, and passes over models that no backend may serve.
@@ -351,7 +404,7 @@ impl RouterService {
                     .await
                 {
                     Some(Ok(answer)) => {
-                        self.remember_turn(route, false);
+                        self.remember_turn(route, request, Some(&answer.1));
                         return Ok(answer);
                     }
                     Some(Err(error)) => (FallbackReason::of(&error), plan.add_hint_to_error(error)),
@@ -362,7 +415,7 @@ impl RouterService {
                 };
                 if history.has_streamed() {
                     // Another model cannot continue this text, but it can serve the client's retry.
-                    reason.inspect(|_| self.remember_turn(route, true));
+                    reason.inspect(|_| self.remember_turn(route, request, None));
                     return Err(error);
                 }
                 if let Err(error) = route.advance(reason, error) {
@@ -386,10 +439,26 @@ impl RouterService {
         }
     }
 
-    fn remember_turn(&self, route: &RequestRoute, broke_off: bool) {
-        if let (Some(key), Some(model)) = (route.conversation_key, route.chain.current()) {
-            let turn = LastTurn { model: model.to_owned(), broke_off };
-            self.conversation_models.lock().put(key, (turn, Instant::now()));
+    /// Remembers the current model for the turn after `answer`, or for the retry of `request` if it broke off.
+    fn remember_turn(
+        &self,
+        route: &RequestRoute,
+        request: &InferenceRequest,
+        answer: Option<&GenerationResult>,
+    ) {
+        let (Some(conversation), Some(model)) = (route.conversation_key, route.chain.current())
+        else {
+            return;
+        };
+        let models = &self.conversation_models;
+        let mut key = models.key_of(conversation, request);
+        if let Some(answer) = answer {
+            if models.get(key).is_some_and(|it| it.broke_off) {
+                models.lock().pop(&key);
+            }
+            key = models.key_after(conversation, &answer.text, &answer.tool_calls);
         }
+        let turn = LastTurn { model: model.to_owned(), broke_off: answer.is_none() };
+        models.lock().put(key, (turn, Instant::now()));
     }
 }

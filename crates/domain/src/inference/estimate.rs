@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::{ChatMessage, Role};
 use crate::inference::task::EmbedOrRerankInput;
-use crate::inference::tools::ToolCall;
+use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 
 /// Chat template overhead per message and for the generation prompt, in tokens.
 const MESSAGE_OVERHEAD_TOKENS: usize = 4;
@@ -117,6 +117,26 @@ pub(crate) fn estimate_text_tokens(text: &str) -> usize {
         (previous, remaining) = (class, select_unpredictable(is_free_space, 0, remaining));
     }
     tokens
+}
+
+/// Estimates the input tokens that a provider charges for and [`estimate_prompt_tokens`] leaves out: an output schema,
+/// and the fields that the node does not read.
+pub fn estimate_other_input_tokens(request: &InferenceRequest) -> usize {
+    let schema = match request.format.as_deref() {
+        Some(StructuredOutputFormat::JsonSchema(schema)) => {
+            estimate_text_tokens(&schema.to_string())
+        }
+        _ => 0,
+    };
+    let unread =
+        request.original.iter().flat_map(|it| it.unread_texts()).map(|it| estimate_text_tokens(it));
+    // The unread texts of a forwarded request include its tools, its schema and its extra fields.
+    let tools =
+        request.tools.as_ref().map_or(0, |it| estimate_text_tokens(&it.tool_definitions_text()));
+    unread
+        .sum::<usize>()
+        .saturating_sub(tools)
+        .max(schema + estimate_text_tokens(&request.extra.text()))
 }
 
 /// Returns an upper bound on a request's prompt tokens. Counts one token per byte of text, and adds twice the normal

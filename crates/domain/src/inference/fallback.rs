@@ -240,9 +240,28 @@ impl FallbackChain {
             self.requeue_slow_models();
         }
         match self.errors.iter().min_by_key(|(reason, _)| *reason) {
-            Some((_, error)) if self.pending.is_empty() => Err(error.clone()),
+            Some((_, error)) if self.pending.is_empty() => {
+                Err(self.with_other_reasons(error.clone()))
+            }
             _ => Ok(()),
         }
+    }
+
+    /// Appends to `error` why each model was passed over, if there were several and its message is free text.
+    fn with_other_reasons(&self, mut error: InferenceError) -> InferenceError {
+        if let InferenceError::Unavailable(text)
+        | InferenceError::Failed(text)
+        | InferenceError::Stalled(text)
+        | InferenceError::Rejected(text)
+        | InferenceError::OutOfService { reason: text, .. }
+        | InferenceError::Unsupported { reason: text, .. } = &mut error
+            && self.passed_over.len() > 1
+        {
+            let reasons: Vec<_> =
+                self.passed_over.iter().map(|it| format!("{} ({})", it.model, it.reason)).collect();
+            *text = format!("{text}. The chain tried {}", reasons.join(", "));
+        }
+        error
     }
 
     /// Whether a model was passed over because it cannot read images.

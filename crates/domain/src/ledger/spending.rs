@@ -190,6 +190,8 @@ impl SpendingQuota {
 pub(super) struct Spending {
     /// Budgets of the node and of its providers, by scope.
     configured: BTreeMap<String, SpendingLimits>,
+    /// Budgets of the providers that a reload has removed.
+    retired: BTreeMap<String, SpendingLimits>,
     pub(super) usage: BTreeMap<SpendingQuota, AccountQuotaState>,
     /// Size of each budget at the time of its alert.
     alerted: BTreeMap<SpendingQuota, u64>,
@@ -217,9 +219,12 @@ impl Spending {
 }
 
 impl ApiKeyRegistry {
-    /// Sets the budgets of the node ([`NODE_SCOPE`]) and of providers, by their name in the usage ledger.
+    /// Sets the budgets of the node ([`NODE_SCOPE`]) and of providers, by their name in the usage ledger. A provider
+    /// that `limits` no longer names keeps its budget for the requests that are still waiting for it.
     pub fn set_spending_limits(&mut self, limits: BTreeMap<String, SpendingLimits>) {
-        self.spending.configured = limits;
+        let Spending { configured, retired, .. } = &mut self.spending;
+        retired.append(&mut std::mem::replace(configured, limits));
+        retired.retain(|scope, _| !configured.contains_key(scope));
     }
 
     fn spending_limit(&self, quota: &SpendingQuota) -> Option<u64> {
@@ -238,6 +243,7 @@ impl ApiKeyRegistry {
             self.spending
                 .configured
                 .get(scope)
+                .or(self.spending.retired.get(scope))
                 .copied()
                 .or_else(|| of_account().map(Into::into))?,
         )
