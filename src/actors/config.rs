@@ -33,7 +33,7 @@ pub trait Reconfigure: Debug + Send {
 pub struct ConfigFile {
     /// File, environment and flags.
     pub source: ConfigSource,
-    /// What they held when the node started, before the program changed anything.
+    /// Their values when the node started, before the program changed anything.
     pub loaded: Config,
 }
 

@@ -515,7 +515,7 @@ pub struct SpendingHold {
     reservation: Option<SpendingReservation>,
     /// The charges so far.
     entry: LedgerEntry,
-    /// What the ledger holds for this call.
+    /// The amount that the ledger holds for this call.
     prepaid_nanousd: i64,
 }
 

@@ -16,9 +16,9 @@ use crate::messages::requests::requests;
 /// Place of a request in the queue of a backend that has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueStatus {
-    /// It waits behind this many requests.
+    /// The request waits behind this many requests.
     Queued(usize),
-    /// It has started, after waiting this long.
+    /// The request has started, after waiting this long.
     Started(Duration),
 }
 

@@ -102,7 +102,7 @@ pub struct GeneratedAnswer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub fallbacks: Vec<ModelFallback>,
-    /// What a cloud provider charges for the answer; absent for other backends, and if the price is unknown.
+    /// Cost of the answer at a cloud provider; absent for other backends, and if the price is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cost: Option<AnswerCost>,
     /// Number of prompt tokens.

@@ -103,7 +103,7 @@ impl PriceTable {
 pub struct PriceList {
     /// Name of the provider in the configuration.
     pub provider: String,
-    /// Its base URL, by which the table knows it.
+    /// The provider's base URL, by which the table knows it.
     pub url: String,
     /// The owner's prices, `inference.prices`.
     pub overrides: BTreeMap<String, ModelPrice>,
@@ -111,7 +111,7 @@ pub struct PriceList {
     pub table: Option<PriceTable>,
 }
 
-/// What a provider charges for.
+/// Usage that a provider charges for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BilledUsage {
     /// Input tokens, including those of the prompt cache.

@@ -443,7 +443,7 @@ pub struct GenerationResult {
     pub completion_tokens: usize,
     /// The parts of the token counts that a provider prices separately.
     pub usage_details: UsageDetails,
-    /// What a provider charges for the answer, if that is known. Set by the router.
+    /// Cost of the answer at a provider, if that is known. Set by the router.
     pub cost: Option<Box<AnswerCost>>,
     /// Whether the prompt or completion token count is an estimate, because the backend did not report it.
     pub is_estimated: bool,

@@ -85,7 +85,7 @@ pub struct EngineReadyMessage {
     pub build: String,
 }
 
-/// What an engine process should do with an [`EngineRequest`].
+/// Action that an engine process takes for an [`EngineRequest`].
 #[derive(Debug, Deserialize, Serialize)]
 pub enum EngineTask<A> {
     /// Return the token ids of the prompt.
@@ -101,7 +101,7 @@ pub enum EngineTask<A> {
     Check(A),
 }
 
-/// What an engine should do with the KV cache of a slot.
+/// Operation of an engine on the KV cache of a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum SlotAction {
     /// Write it to the file of this name in the engine's state directory.
@@ -117,7 +117,7 @@ pub enum SlotAction {
 pub struct SlotRequest {
     /// Index of the slot.
     pub slot: usize,
-    /// What to do.
+    /// The action to take.
     pub action: SlotAction,
     /// Directory of the saved states.
     pub state_dir: PathBuf,
@@ -130,7 +130,7 @@ pub struct EngineRequest<R, A> {
     pub request: R,
     /// Context and prefill limits.
     pub limits: GenerateLimits,
-    /// What to do.
+    /// The action to take.
     pub task: EngineTask<A>,
     /// Request time in Unix milliseconds, for chat templates that print the date.
     pub now_ms: i64,

@@ -61,7 +61,7 @@ impl Submission {
     }
 }
 
-/// What the driver should do with a request.
+/// Instruction to the driver about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     /// Wait for the model's memory. A queued request returns here if its engine exits or is unloaded.
@@ -155,7 +155,7 @@ pub enum Outcome {
         /// Size of the state, in bytes.
         bytes: u64,
     },
-    /// It failed, and its state is of no use.
+    /// The run failed, and its state is of no use.
     Failed,
     /// The engine has exited, which says nothing about the state.
     EngineExited,

@@ -17,7 +17,7 @@ pub struct EngineId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunId(pub(crate) u64);
 
-/// What the scheduler needs to know about an engine process.
+/// An engine process as the scheduler sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineSpec {
     /// Number of requests that it runs at once; at least 1.
@@ -33,14 +33,14 @@ pub struct EngineSpec {
     pub bytes_per_token: u64,
 }
 
-/// What happens to an answer if its run is stopped. A prefill keeps its progress in every case.
+/// Effect on an answer if its run is stopped. A prefill keeps its progress in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
-    /// It continues where it was, so it can be paused for another request.
+    /// The answer continues where it was, so it can be paused for another request.
     Resume,
-    /// What was generated is lost, so it is stopped only if the KV cache is full.
+    /// The generated text is lost, so it is stopped only if the KV cache is full.
     Restart,
-    /// It cannot be stopped after its first token, so it starts only if it fits at its maximum length.
+    /// The run cannot be stopped after its first token, so it starts only if it fits at its maximum length.
     Never,
 }
 
@@ -53,7 +53,7 @@ pub struct Prompt {
     pub length: usize,
     /// Maximum number of tokens to generate.
     pub max_tokens: usize,
-    /// What a stop does to the answer.
+    /// Effect of a stop on the answer.
     pub interruption: Interruption,
 }
 
@@ -163,7 +163,7 @@ pub(crate) struct Engine {
     pub(crate) model: ModelId,
     pub(crate) spec: EngineSpec,
     pub(crate) slots: Vec<Slot>,
-    /// What the last saved state had beyond its bytes per token: sliding windows, recurrent layers and their checkpoints.
+    /// Size of the last saved state beyond its bytes per token: sliding windows, recurrent layers and their checkpoints.
     pub(crate) fixed_bytes: u64,
 }
 

@@ -63,7 +63,7 @@ pub enum StorageTier {
     Disk,
 }
 
-/// What a slot or a saved state holds.
+/// Contents of a slot or a saved state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conversation {
     /// The only account that may reuse it.
@@ -113,11 +113,11 @@ pub struct SavedState {
     pub id: StateId,
     /// The [`state_format`](crate::EngineSpec::state_format) of the engines that can restore it.
     pub format: Arc<str>,
-    /// Its contents.
+    /// Contents of the state.
     pub conversation: Conversation,
-    /// Its size in bytes; an estimate while it is being saved.
+    /// Size of the state in bytes; an estimate while it is being saved.
     pub bytes: u64,
-    /// Its place.
+    /// Location of the state.
     pub tier: StorageTier,
     /// Time of its last save or restore, in Unix milliseconds.
     pub used_ms: i64,

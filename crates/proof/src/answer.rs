@@ -100,7 +100,7 @@ pub struct AnswerPayload {
     /// Models of the requested alias that were passed over, in order.
     #[serde(skip_serializing_if = "is_default")]
     pub fallbacks: Vec<ModelFallback>,
-    /// What a cloud provider charges for the answer; omitted for other backends, and if the price is unknown.
+    /// Cost of the answer at a cloud provider; omitted for other backends, and if the price is unknown.
     #[serde(skip_serializing_if = "is_default")]
     pub cost: Option<AnswerCost>,
     /// Generated text; omitted for a refusal.

@@ -28,18 +28,18 @@ pub struct RoutingSetup {
     pub guards: Vec<Arc<dyn std::fmt::Debug + Send + Sync>>,
 }
 
-/// What the router needs to know of one model server.
+/// The router's view of one model server.
 #[derive(Clone, Debug)]
 pub struct ServerRules {
-    /// Its host, if it is external.
+    /// Host of the server, if it is external.
     pub external_host: Option<String>,
     /// The APIs in which it gets requests as the client sent them.
     pub forwarded_apis: &'static [Api],
     /// The models that it offers besides those that it lists.
     pub catalog: ModelCatalog,
-    /// Its name in the usage ledger, for requests that it sends outside the owner's network.
+    /// Name of the server in the usage ledger, for requests that it sends outside the owner's network.
     pub ledger_name: String,
-    /// What those requests cost.
+    /// Prices of those requests.
     pub prices: PriceList,
 }
 

@@ -225,7 +225,7 @@ pub(in crate::http) struct BizraResponseMetadata {
     /// The model that answered instead of them. A stream may have named another one at its start.
     #[serde(skip_serializing_if = "Option::is_none")]
     model: Option<String>,
-    /// What a cloud provider charges for the answer, if that is known.
+    /// Cost of the answer at a cloud provider, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     cost: Option<AnswerCost>,
     /// Total duration, in milliseconds.

@@ -91,7 +91,7 @@ pub type StartInSlot = Box<
 
 /// A request that an engine can start as soon as it has a slot.
 pub struct PreparedRequest {
-    /// What the scheduler needs to know. Its length is 0 if the request needs no KV cache.
+    /// The request as the scheduler sees it. Its length is 0 if the request needs no KV cache.
     pub prompt: Prompt,
     /// Whether the answer can be resumed in the middle of its reasoning.
     pub can_resume_reasoning: bool,

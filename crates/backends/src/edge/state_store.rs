@@ -40,7 +40,7 @@ struct StateRecord {
     checksum: String,
 }
 
-/// What an earlier process left in the directory.
+/// Files that an earlier process left in the directory.
 #[derive(Debug, Default)]
 pub struct StoredStates {
     /// The states, the least recently used first.

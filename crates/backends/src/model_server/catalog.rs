@@ -24,12 +24,12 @@ const OTHER_MODEL_WORDS: [&str; 13] = [
     "orpheus",
 ];
 
-/// What the configuration says about the models of one server.
+/// Configured facts about the models of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelCatalog {
     /// The server's name, which is `NAME` in `NAME/MODEL`; empty for the default Ollama.
     pub name: String,
-    /// Its setting `models`.
+    /// The server's setting `models`.
     pub patterns: Vec<String>,
     /// Whether it is a provider.
     pub is_external: bool,

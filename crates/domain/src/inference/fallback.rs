@@ -154,7 +154,7 @@ impl FallbackReason {
 /// The model that took a conversation's last turn. It is tried first, or last if it broke off.
 #[derive(Clone, Debug)]
 pub struct LastTurn {
-    /// Its name in the alias.
+    /// Name of the model in the alias.
     pub model: String,
     /// Whether it failed in mid-stream.
     pub broke_off: bool,

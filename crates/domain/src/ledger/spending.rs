@@ -117,7 +117,7 @@ impl fmt::Display for BudgetStatus {
     }
 }
 
-/// What a call of a provider may cost, in billionths of a US dollar.
+/// Possible cost of a call of a provider, in billionths of a US dollar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CostEstimate {
     /// Expected cost of the prompt.

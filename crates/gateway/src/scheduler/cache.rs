@@ -17,7 +17,7 @@ const CHECKPOINT_TOKENS_MIN: usize = 256;
 /// Result of trying to give a queued request a slot.
 pub(super) enum Placement {
     Started,
-    /// It starts once an operation has finished or a run has stopped.
+    /// The request starts once an operation has finished or a run has stopped.
     InProgress,
     /// The running requests leave no slot, or not these `tokens` of KV cache.
     Full {
@@ -25,7 +25,7 @@ pub(super) enum Placement {
     },
 }
 
-/// Why a slot is saved.
+/// Reason for saving a slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SaveReason {
     /// The conversation is about to be overwritten or erased.

@@ -63,7 +63,7 @@ impl Scheduler {
         self.account_requests.get(account).map_or(0.0, |it| it.service(&id))
     }
 
-    /// How much more work `request` has received than `other`, and whether both are of the same account.
+    /// Returns how much more work `request` has received than `other`, and whether both are of the same account.
     fn lead(&self, request: RequestId, other: RequestId) -> (f64, bool) {
         let [own, theirs] = [request, other].map(|id| &self.requests[&id].submission.account);
         match own == theirs {

@@ -114,7 +114,7 @@ pub(crate) struct World {
     files: BTreeMap<StateId, u64>,
     /// Disk space that the files may take.
     pub(crate) disk_bytes: i64,
-    /// When the spill that runs in the background ends.
+    /// End of the spill that runs in the background.
     spill_end_s: Option<f64>,
     /// Every n-th operation fails; 0 for none.
     pub(crate) failure_period: usize,
