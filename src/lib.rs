@@ -63,6 +63,7 @@ pub mod messages {
     pub(crate) mod personal_data;
     pub mod preferences;
     pub(crate) mod requests;
+    pub mod secrets;
     pub mod store;
     pub mod supervisor;
 }
@@ -86,6 +87,7 @@ pub mod actors {
     pub mod models;
     pub mod pattern_memory;
     pub mod preferences;
+    pub mod secrets;
     pub mod store;
 }
 
@@ -156,6 +158,7 @@ pub mod http {
     mod request_log;
     mod rerank;
     pub mod router;
+    mod secrets;
     pub mod server;
     pub(crate) mod sign_in;
     mod single_flight;

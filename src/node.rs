@@ -41,7 +41,7 @@ use crate::actors::config::{self as config_actor, ConfigActor};
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
     agents, audit, backend, cluster, consensus, envelope, gate_chain, gossip, hunter, identity,
-    ledger, models, pattern_memory, preferences, store,
+    ledger, models, pattern_memory, preferences, secrets, store,
 };
 use crate::adapters::constitution_file::read;
 use crate::adapters::webhook::Webhook;
@@ -354,6 +354,14 @@ async fn start_actors<T>(
         });
     }
 
+    let redaction = Reloadable::from(prepared.redaction.clone());
+    let secrets_actor = secrets::SecretsActor {
+        store: Arc::clone(&store),
+        setup: redaction.clone(),
+        is_replica: replica.is_some(),
+    };
+    let (secrets_child, secrets) = specs.actor_spec(secrets::NAME, move || secrets_actor.clone());
+
     let routing = Reloadable::default();
     let router_actor = InferenceRouterActor::new(
         gate_chain.clone(),
@@ -363,6 +371,7 @@ async fn start_actors<T>(
         Some(events.clone()),
     )
     .with_first_backend_queue(edge_load)
+    .with_secrets(secrets.clone())
     .with_store_and_accounts(&store, &accounts);
     let (router_child, inference) =
         specs.actor_spec(inference_router::NAME, move || router_actor.clone());
@@ -375,6 +384,7 @@ async fn start_actors<T>(
         permanent_backends: backends,
         servers: Vec::new(),
         routing,
+        redaction,
         router: inference.clone(),
         http: http.clone(),
     };
@@ -452,6 +462,7 @@ async fn start_actors<T>(
             gossip: gossip.clone(),
             pattern_memory: pattern_memory.clone(),
             edge: edge.clone(),
+            secrets: secrets.clone(),
             envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
         });
     if let Some(actor) = &cluster_actor {
@@ -536,6 +547,7 @@ async fn start_actors<T>(
         consensus,
         models,
         preferences,
+        secrets,
         agents,
         pattern_memory,
         events: events.clone(),
@@ -546,6 +558,7 @@ async fn start_actors<T>(
     children.extend(cluster_child);
     children.extend([
         ledger_child,
+        secrets_child,
         inference_child,
         gossip_child,
         consensus_child,

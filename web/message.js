@@ -76,11 +76,13 @@ function Proof({ chat, at, message }) {
   // A retry lists the same values again.
   const redacted = Object.entries(Object.assign({}, ...(payload.egress ?? []).map((it) => it.redacted)));
   const redactions = redacted.reduce((sum, [, count]) => sum + count, 0);
+  const exposed = payload.egress?.at(-1)?.exposed;
   return html`<details class="proof" ref=${element}>
     <summary>
       <span><${StatusDot} state=${state} />${verdict}</span>
       <span>${payload.model} on ${machinesOf(payload)}</span>
       ${redactions > 0 && html`<span class="redacted">${plural(redactions, "secret")} redacted</span>`}
+      ${exposed > 0 && html`<span class="redacted">${plural(exposed, "secret")} left earlier: rotate</span>`}
     </summary>
     <div>
       <${ErrorMessage} error=${error ?? (report?.error && { message: report.error })} />

@@ -26,6 +26,7 @@ use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
+use crate::messages::secrets::SecretsMsg;
 
 mod archive;
 mod sync;
@@ -76,6 +77,8 @@ pub struct ClusterActor {
     pub pattern_memory: Addr<PatternMemoryMsg>,
     /// Backend actor of the node's own models, whose prompt cache holds conversations.
     pub edge: Addr<BackendMsg>,
+    /// Secrets actor, which has to forget a removed account.
+    pub secrets: Addr<SecretsMsg>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
     pub envelope_age_ms_max: Option<i64>,
 }

@@ -66,6 +66,7 @@ use crate::messages::gate_chain::{GateBatchResult, GateChainMsg};
 use crate::messages::inference_router::{
     AdmittedChoice, GenerationProgress, InferenceMsg, SignedAnswer, TierRecommendation,
 };
+use crate::messages::secrets::SecretsMsg;
 use crate::metrics::{GateMeter, InferenceMeter, Metrics};
 use crate::reloadable::Reloadable;
 
@@ -234,6 +235,8 @@ pub struct InferenceRouterActor {
     accounts: ClientAccounts,
     /// Load of the first backend, if that queues requests itself.
     first_backend_load: Option<QueueLoad>,
+    /// Without it, requests that need redaction are not sent to external backends.
+    secrets: Option<Addr<SecretsMsg>>,
     conversation_models: Arc<ConversationModels>,
 }
 
@@ -245,7 +248,8 @@ pub struct RouterService {
     pool: BackendPool,
     model_lists: BackendModelListCache,
     moderation_cache: moderation::ModerationScoreCache,
-    analysis_cache: Arc<TextAnalysisCache>,
+    analysis_cache: TextAnalysisCache,
+    secrets: Option<Addr<SecretsMsg>>,
     meter: InferenceMeter,
     gate_meter: GateMeter,
     conversation_models: Arc<ConversationModels>,
@@ -311,6 +315,7 @@ impl InferenceRouterActor {
             store: None,
             accounts: ClientAccounts::default(),
             first_backend_load: None,
+            secrets: None,
             conversation_models: Arc::default(),
         }
     }
@@ -319,6 +324,12 @@ impl InferenceRouterActor {
     #[must_use]
     pub fn with_first_backend_queue(self, load: QueueLoad) -> Self {
         Self { first_backend_load: Some(load), ..self }
+    }
+
+    /// Has requests to external backends redacted by `secrets`.
+    #[must_use]
+    pub fn with_secrets(self, secrets: Addr<SecretsMsg>) -> Self {
+        Self { secrets: Some(secrets), ..self }
     }
 
     /// Configures the router to enforce the budgets in `accounts`, and to reject requests while `store` cannot log
@@ -345,7 +356,8 @@ impl Actor for InferenceRouterActor {
             model_lists: BackendModelListCache::new(pool.clone()),
             pool,
             moderation_cache: Default::default(),
-            analysis_cache: Arc::default(),
+            analysis_cache: TextAnalysisCache::default(),
+            secrets: self.secrets.clone(),
             conversation_models: Arc::clone(&self.conversation_models),
             meter: metrics.inference_meter(),
             gate_meter: metrics.gate_meter(&Gate::ALL.map(Gate::as_str)),
@@ -730,6 +742,13 @@ impl RouterService {
             }
         };
         charge.clone().charge_on_drop();
+        if let Some(reason) = &history.unusable_call {
+            return Err(InferenceError::Refused {
+                code: RejectCode::RejectGateIhsan,
+                reason: format!("{reason}. Do not retry this request; tell the model how to go on"),
+                receipt: Box::new(serde_json::json!({ "passed": false })),
+            });
+        }
         if tier != Tier::Edge && request.cache_salt.is_some() {
             // A model server may share its cache between accounts, and a hit would confirm another user's prompt.
             generated.cached_tokens = None;

@@ -274,8 +274,8 @@ impl Export {
 
 /// Removes an account with all its data.
 ///
-/// Revokes the account's keys, deletes its conversations, documents, preferences and the content of its envelopes, and
-/// compacts the database, on all replicas. This includes the data of earlier keys of the same name, even if there is no
+/// Revokes the account's keys, deletes its conversations, documents, preferences, fingerprints of secrets and the
+/// content of its envelopes, and compacts the database, on all replicas. This includes the data of earlier keys of the same name, even if there is no
 /// such account. Usage totals, audit records and the hashes of envelopes remain. After an error, repeat the request.
 #[utoipa::path(
     delete,
@@ -346,6 +346,7 @@ async fn erase_account_data(
         let all = PreferencesToDelete::All;
         had_data |= handles.preferences.forget(deadline, subject, all).await?? > 0;
     }
+    handles.secrets.erase_account(deadline, account.clone()).await??;
     let response = if let Some(cluster) = &handles.cluster {
         cluster.erase_account(deadline, removed).await??
     } else {

@@ -325,6 +325,7 @@ mod tests {
                 consensus: unbound_addr(&metrics),
                 models: unbound_addr(&metrics),
                 preferences: unbound_addr(&metrics),
+                secrets: unbound_addr(&metrics),
                 agents: unbound_addr(&metrics),
                 pattern_memory: unbound_addr(&metrics),
                 events: EventBus::new(metrics.dropped_events_counter()),

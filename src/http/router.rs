@@ -34,7 +34,7 @@ use crate::http::{
     actors, agents, anthropic, backends, body, bundle, chain, config, constitution, conversations,
     decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
     inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns,
-    personal_data, preferences, rerank, sign_in, status, tlog, token, tokenizer, ui, ws,
+    personal_data, preferences, rerank, secrets, sign_in, status, tlog, token, tokenizer, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -136,6 +136,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         ollama::routes(),
         models::routes(),
         preferences::routes(),
+        secrets::routes(),
         conversations::routes(),
         personal_data::routes(),
         agents::routes(),

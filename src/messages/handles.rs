@@ -19,6 +19,7 @@ use crate::messages::ledger::LedgerMsg;
 use crate::messages::models::ModelsMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
 use crate::messages::preferences::PreferencesMsg;
+use crate::messages::secrets::SecretsMsg;
 use crate::messages::store::StoreMsg;
 use crate::messages::supervisor::SupervisorMsg;
 
@@ -59,6 +60,8 @@ pub struct ActorHandles {
     pub pattern_memory: Addr<PatternMemoryMsg>,
     /// Learns users' response preferences.
     pub preferences: Addr<PreferencesMsg>,
+    /// Keeps each account's secrets from external backends.
+    pub secrets: Addr<SecretsMsg>,
     /// Detects anomalies and raises alerts.
     pub hunter: Addr<HunterMsg>,
     /// Runs agents and tools.

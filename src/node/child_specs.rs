@@ -9,7 +9,7 @@ use bizra_domain::restart::{
 use crate::actor::Actor;
 use crate::actors::{
     agents, audit, backend, cluster, config, consensus, envelope, gate_chain, gossip, http, hunter,
-    identity, inference_router, ledger, models, pattern_memory, preferences, store,
+    identity, inference_router, ledger, models, pattern_memory, preferences, secrets, store,
 };
 use crate::messages::addr::Addr;
 use crate::messages::event::EventBus;
@@ -29,6 +29,7 @@ const ACTOR_NAMES: &[&str] = &[
     envelope::NAME,
     cluster::NAME,
     ledger::NAME,
+    secrets::NAME,
     INFERENCE,
     backend::edge::NAME,
     inference_router::NAME,

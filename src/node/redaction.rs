@@ -1,7 +1,6 @@
 //! Builds the redactor, which replaces secrets in prompts with placeholders, and loads the key that keeps the
 //! placeholders stable across restarts.
 
-use bizra_backends::model_server::configured::ConfiguredServer;
 use bizra_config::Config;
 use bizra_gates::redaction::Redactor;
 use bizra_os::private_file;
@@ -9,8 +8,8 @@ use bizra_os::private_file;
 use crate::actor::run_blocking;
 use crate::node::StartError;
 
-/// Name of the file, in the data directory, that holds the key for deriving the placeholders that replace secrets in
-/// prompts. If the file is lost, the placeholders change, which only invalidates cloud providers' prompt caches.
+/// Name of the file, in the data directory, that holds the key of the placeholders and the fingerprints. If it is lost,
+/// private files have to be registered again.
 const KEY_FILE: &str = "redaction-key";
 
 pub(super) async fn build_redactor(config: &Config) -> Result<Redactor, StartError> {
@@ -24,11 +23,7 @@ pub(super) async fn build_redactor(config: &Config) -> Result<Redactor, StartErr
         if stored_key.is_none() {
             getrandom::fill(&mut key)
                 .map_err(|error| format!("failed to generate the redaction key: {error}"))?;
-            if !ConfiguredServer::all_from_config(&inference).is_empty()
-                || !inference.pool.external.is_empty()
-            {
-                private_file::write(&dir, KEY_FILE, &key).map_err(|error| error.to_string())?;
-            }
+            private_file::write(&dir, KEY_FILE, &key).map_err(|error| error.to_string())?;
         }
         inference.redaction.redactor(key)
     };

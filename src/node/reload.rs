@@ -13,7 +13,6 @@ use bizra_config::{
     Config, ConfigValueSources, InferenceConfig, ModelServerApiKey, ModelServerConfig,
 };
 use bizra_domain::ledger::{NODE_SCOPE, SpendingLimits};
-use bizra_gates::redaction::Redactor;
 use bizra_store::Store;
 use futures_util::future::{BoxFuture, join_all};
 use tracing::warn;
@@ -23,6 +22,7 @@ use crate::actors::backend::edge::EdgeBackend;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::config::Reconfigure;
 use crate::actors::inference_router::{Backend, BackendAddr, RoutingRules, RoutingSetup};
+use crate::actors::secrets::RedactionSetup;
 use crate::http::in_process::InProcessClient;
 use crate::http::limits::HttpLimits;
 use crate::http::origin::OriginAllowlist;
@@ -50,7 +50,7 @@ struct ServerIdentity {
 #[derive(Debug)]
 pub(super) struct PreparedConfig {
     servers: Vec<(ServerIdentity, RemoteBackend)>,
-    redactor: Redactor,
+    pub(super) redaction: RedactionSetup,
     prices: Option<PriceTable>,
 }
 
@@ -87,7 +87,12 @@ impl PreparedConfig {
         let prices = run_blocking(move || PriceTable::load(&data_dir))
             .await
             .map_err(StartError::PriceTable)?;
-        Ok(Self { servers, prices, redactor: redaction::build_redactor(config).await? })
+        let redactor = Arc::new(redaction::build_redactor(config).await?);
+        Ok(Self {
+            servers,
+            prices,
+            redaction: RedactionSetup { redactor, mode: config.inference.redaction.mode },
+        })
     }
 
     /// Returns the names of the model servers' actors.
@@ -125,6 +130,7 @@ pub(super) struct ReloadableParts {
     pub(super) permanent_backends: Vec<Backend>,
     pub(super) servers: Vec<Arc<RunningServer>>,
     pub(super) routing: Reloadable<RoutingSetup>,
+    pub(super) redaction: Reloadable<RedactionSetup>,
     pub(super) router: Addr<InferenceMsg>,
     pub(super) http: HttpSettings,
 }
@@ -133,7 +139,7 @@ impl ReloadableParts {
     /// Applies the configuration with which the node starts.
     pub(super) fn start(&mut self, config: &Config, prepared: PreparedConfig) {
         self.start_servers(config, prepared.servers);
-        self.publish(config, prepared.redactor, prepared.prices.as_ref());
+        self.publish(config, prepared.redaction, prepared.prices.as_ref());
     }
 
     /// Keeps the servers that have not changed, and starts the others, which it returns.
@@ -170,7 +176,7 @@ impl ReloadableParts {
     }
 
     /// Makes new requests use `config` and the current servers.
-    fn publish(&self, config: &Config, redactor: Redactor, prices: Option<&PriceTable>) {
+    fn publish(&self, config: &Config, redaction: RedactionSetup, prices: Option<&PriceTable>) {
         let providers = ConfiguredServer::all_from_config(&config.inference);
         let budgets = providers.iter().map(|it| {
             let ModelServerConfig { usd_per_day, usd_per_month, .. } = it.config;
@@ -180,12 +186,12 @@ impl ReloadableParts {
         self.accounts.lock_key_registry().set_spending_limits(budgets);
         self.accounts.wake_budget_waiters();
 
+        self.redaction.set(redaction);
         let mut backends = self.permanent_backends.clone();
         backends.splice(1..1, self.servers.iter().map(|it| it.backend.clone()));
         self.routing.set(RoutingSetup {
             backends,
             rules: RoutingRules::from_config(&config.inference, prices),
-            redactor: Some(Arc::new(redactor)),
             guards: self.servers.iter().map(|it| Arc::clone(it) as _).collect(),
         });
         self.edge.set_model_settings(&config.inference.edge);
@@ -206,7 +212,7 @@ impl ReloadableParts {
             }
         }
         join_all(probes).await;
-        self.publish(config, prepared.redactor, prepared.prices.as_ref());
+        self.publish(config, prepared.redaction, prepared.prices.as_ref());
         self.http.origins.set(origins);
         // An idle router would keep the old setup, and with it the removed servers, until its next request.
         let _ = self.router.backends(Deadline::after(super::CALL_TIMEOUT)).await;

@@ -67,9 +67,10 @@ def launch(agent, steps, resume=False, options=("--model", MODEL), **variables):
     """Runs the agent until the model has taken all `steps`, each a list of tool calls or a dict for `Model`."""
     workspace = agent.workspace
     workspace.model.steps = [it if isinstance(it, dict) else {"calls": it} for it in steps] + [{"text": "Finished."}]
-    command = ["bizra", "--url", workspace.url, "launch", agent.name, *options, "--", *agent.arguments(resume)]
+    command = ["bizra", "--data-dir", workspace.data, "launch", agent.name, *options, "--", *agent.arguments(resume)]
     output = workspace.run(*command, **variables)
     assert "Finished." in output and not workspace.model.steps, output[-3000:]
+    return output
 
 
 def filler(agent, turns, characters):
@@ -158,19 +159,6 @@ class Long(Case):
                 agent = agent_class(workspace := self.workspace(context=32_768))
                 launch(agent, filler(agent, 20, 2500))
                 self.assertGreater(workspace.compactions(), 0)
-                self.assert_clean(workspace)
-
-    def test_a_file_with_secrets_is_edited_through_an_external_backend(self):
-        password, token = "Xk9#mP2$vL5nQ8wz", "sk_live_" + "q7Zk2LmX9vB4tR8wq1Nd5Hs3Jc6Fp0Ye"
-        for agent_class in Claude, Codex:
-            with self.subTest(agent_class.name):
-                agent = agent_class(workspace := self.workspace(settings="external = true"))
-                (workspace.repo / ".env").write_text(f"DB_PASSWORD={password}\nSTRIPE={token}\n")
-                edit = agent.edit(".env", "DB_PASSWORD=@placeholder", "PG_PASSWORD=@placeholder")
-                launch(agent, [*edit, [agent.shell("cat .env; echo @placeholder > sent")]])
-                self.assertEqual((workspace.repo / ".env").read_text(), f"PG_PASSWORD={password}\nSTRIPE={token}\n")
-                self.assertTrue((workspace.repo / "sent").read_text().startswith("BZR_SECRET_"))
-                self.assertFalse(workspace.model_received(password[-8:]) or workspace.model_received(token[-8:]))
                 self.assert_clean(workspace)
 
     def test_user_environment_variables_take_precedence(self):

@@ -109,10 +109,13 @@ async fn a_secret_in_an_unknown_field_is_redacted_and_restored_only_where_allowe
         assert_eq!(text, format!("<{secret}>"), "{stream}");
         let (write, bash) = stream
             [stream.find("Write").unwrap()..stream.find("\"bizra\"").unwrap()]
-            .split_once("Bash")
+            .split_once("bizra_blocked_call")
             .unwrap();
         assert!(
-            write.contains(&secret) && !bash.contains(&secret) && stream.contains("kept"),
+            write.contains(&secret)
+                && !bash.contains(&secret)
+                && !stream.contains("BZR_")
+                && stream.contains("kept"),
             "{stream}"
         );
         assert_eq!(payload(&setup, &stream).await["egress"][0]["unrestored_calls"], 1);

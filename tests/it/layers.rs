@@ -152,7 +152,7 @@ fn the_actor_call_graph_has_no_cycles() {
     let mut calls = actor_call_graph(Path::new(env!("CARGO_MANIFEST_DIR")));
     let callees = |actor: &str| calls[actor].iter().map(String::as_str).collect::<Vec<_>>();
     assert_eq!(callees("envelope"), ["gate_chain", "identity"]);
-    assert_eq!(callees("inference_router"), ["backend", "envelope", "gate_chain"]);
+    assert_eq!(callees("inference_router"), ["backend", "envelope", "gate_chain", "secrets"]);
     assert_eq!(callees("consensus"), ["identity"]);
     assert_eq!(callees("pattern_memory"), ["backend", "consensus", "identity"]);
     assert!(callees("http").contains(&"supervisor"), "{calls:?}");

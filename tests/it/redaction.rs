@@ -1,6 +1,9 @@
 //! Tests that secrets are redacted from requests to external backends, and that ordinary answers pass the gates.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bizra_config::{Config, RedactionMode};
+use bizra_domain::inference::egress::BLOCKED_CALL_NAME;
 use bizra_omega::node;
 use bizra_proof::digest::sha256_hex;
 use serde_json::{Value, json};
@@ -159,7 +162,7 @@ async fn secrets_are_redacted_upstream_and_restored_in_the_response() {
 }
 
 #[tokio::test]
-async fn shell_command_keeps_its_placeholder_and_the_envelope_records_egress() {
+async fn a_shell_command_with_a_placeholder_is_blocked_and_the_envelope_records_egress() {
     let setup = scripted_node(false, mark_external).await;
     setup.mock.script(Script::Reply(Box::new(|request| {
         vec![
@@ -175,7 +178,8 @@ async fn shell_command_keeps_its_placeholder_and_the_envelope_records_egress() {
     let (response, sent) = (response.to_string(), setup.mock.request_at(0));
     assert!(
         status == 200
-            && response.contains(&placeholders(&sent)[0])
+            && response.contains(BLOCKED_CALL_NAME)
+            && !response.contains(&placeholders(&sent)[0])
             && !response.contains(&secret_token(1)),
         "{response}"
     );
@@ -325,6 +329,29 @@ async fn a_new_credential_is_refused_before_it_is_delivered_and_leaves_an_envelo
         done(),
     ]));
     assert_eq!(setup.client.post(CHAT, &simple_request(CHAT, "Hello.")).await.0, 403);
+    setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_answer_may_have_a_jwt_only_if_it_has_expired() {
+    let setup = scripted_node(false, |_| {}).await;
+    let now = bizra_os::clock::now_ms() / 1000;
+    for (expiry, expected) in [(now - 60, 200), (now + 3600, 403)] {
+        let parts = [json!({ "alg": "HS256" }), json!({ "sub": "ann", "exp": expiry })];
+        let [header, claims] = parts.map(|it| BASE64_URL_SAFE_NO_PAD.encode(it.to_string()));
+        let text = format!("const TOKEN = \"{header}.{claims}.{}\";", random(1, 43));
+        let call = tool_call_chunk("Write", &json!({ "content": text }));
+        setup.mock.script(Script::Stream(vec![
+            text_chunk(&text),
+            call,
+            finish("tool_calls"),
+            done(),
+        ]));
+        assert_eq!(
+            setup.client.post(CHAT, &simple_request(CHAT, "Write a test.")).await.0,
+            expected
+        );
+    }
     setup.node.shutdown().await;
 }
 

@@ -25,6 +25,7 @@ const BENCHMARKS: &[(&str, &str, Kind)] = &[
     ("litellm", "the same, beside LiteLLM's proxy", Kind::Script(&[LITELLM])),
     ("retrieval", "search quality, beside sentence-transformers", Kind::Script(&[SENTENCE_TRANSFORMERS])),
     ("redaction", "detection of secrets, beside the gitleaks in your PATH", Kind::Script(&[])),
+    ("private_files", "cost of redaction, its recall, and its false positives in projects", Kind::Script(&[])),
     ("checks", "error rates of checking which model generated an answer", Kind::Script(&[LLAMA_CPP])),
     ("federation", "cost of inference on another member", Kind::Script(&[])),
     ("replicas", "cost, scaling and faults of replicas on PostgreSQL", Kind::Script(&[POSTGRES, NGINX])),
@@ -87,7 +88,7 @@ impl Peer {
 /// Runs the benchmark that the first argument names, or lists the benchmarks.
 pub(crate) fn run(arguments: &[&str]) -> Result<(), String> {
     let Some((name, options)) = arguments.split_first().filter(|(name, _)| !is_help(name)) else {
-        let lines = BENCHMARKS.iter().map(|(name, about, _)| format!("  {name:<11} {about}"));
+        let lines = BENCHMARKS.iter().map(|(name, about, _)| format!("  {name:<13} {about}"));
         let list = lines.collect::<Vec<_>>().join("\n");
         return writeln!(io::stdout(), "{USAGE}\n{list}").map_err(|error| error.to_string());
     };

@@ -42,6 +42,7 @@ pub mod patterns;
 pub mod preferences;
 pub mod replicas;
 pub mod schema;
+pub mod secrets;
 pub mod status;
 pub mod token;
 pub mod ws;

@@ -26,6 +26,7 @@ use crate::patterns::PatternsCommand;
 use crate::preferences::PreferencesCommand;
 use crate::providers::ProvidersCommand;
 use crate::run::RunArgs;
+use crate::secrets::SecretsCommand;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -137,6 +138,11 @@ pub(super) enum Command {
     Providers {
         #[command(subcommand)]
         command: Option<ProvidersCommand>,
+    },
+    /// Keep the contents of private files from cloud models; lists the files by default
+    Secrets {
+        #[command(subcommand)]
+        command: Option<SecretsCommand>,
     },
     /// Apply changes in node.toml to the running node, without interrupting requests
     Reload,
@@ -439,7 +445,7 @@ pub(super) enum GatesCommand {
         #[arg(long = "source", value_name = "FILE")]
         sources: Vec<PathBuf>,
     },
-    /// Preview how this machine's configuration redacts a text for external backends (offline)
+    /// Preview how this machine's configuration redacts a text by its rules, without private files (offline)
     Redact {
         /// Text file; - reads standard input
         file: PathBuf,

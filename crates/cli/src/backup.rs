@@ -52,8 +52,8 @@ A backup contains:
 With --without-keys and no --passphrase-file nothing is encrypted.
 
 Not included: models (pull them again), the prompt cache, the API token (a new one is generated),
-federation membership (join again), and external files that the configuration refers to, such as a
-constitution or a certificate.";
+federation membership (join again), private files (bizra secrets add), and external files that the
+configuration refers to, such as a constitution or a certificate.";
 
 /// Arguments of `bizra backup`.
 #[derive(Debug, Args)]

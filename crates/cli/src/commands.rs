@@ -2,11 +2,13 @@
 
 use std::io::{Read, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 use bizra_api::actors::InjectFaultRequest;
 use bizra_api::envelope::EraseEnvelopesRequest;
 use bizra_api::gates::GatesCheckRequest;
 use bizra_domain::fault::InjectableFault;
+use bizra_domain::secrets::AccountSecrets;
 use bizra_proof::json;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
@@ -26,7 +28,7 @@ use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
     accounts, agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation,
     findings, generate, identity, launch, ledger, manual, models, patterns, preferences, providers,
-    replay, run as conversation, serve, show, sign_in, tlog, token, top,
+    replay, run as conversation, secrets, serve, show, sign_in, tlog, token, top,
 };
 
 /// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
@@ -111,6 +113,9 @@ async fn dispatch(
         Command::Providers { command } => {
             providers::run(command.unwrap_or(providers::ProvidersCommand::List), target, output)
                 .await
+        }
+        Command::Secrets { command } => {
+            secrets::run(command.unwrap_or(secrets::SecretsCommand::List), target, output).await
         }
         Command::Reload => providers::reload(&target.client()?, output).await,
         Command::Usage { days, csv: true } => {
@@ -375,7 +380,7 @@ async fn run_gates(
 }
 
 /// Prints `text` with secrets replaced by placeholders. The placeholders differ from those of a running node, which
-/// derives them from a secret key.
+/// derives them from a secret key, and also knows private files.
 fn print_with_secrets_redacted(
     text: &str,
     target: &NodeConnectionOptions,
@@ -383,12 +388,8 @@ fn print_with_secrets_redacted(
 ) -> Result<u8, CliError> {
     let redactor =
         target.config()?.inference.redaction.redactor([0; 32]).map_err(CliError::Usage)?;
-    let mut sensitive = bizra_gates::redaction::SensitiveValues::default();
-    redactor.collect_sensitive_values(text, &mut sensitive);
-    let placeholders = redactor
-        .derive_placeholders(sensitive, "")
-        .map_err(|error| CliError::Usage(error.to_string()))?;
-    let (redacted, counts) = (placeholders.redact(text), placeholders.counts_by_kind());
+    let redaction = AccountSecrets::new(Arc::new(redactor), "", Vec::new()).preview(text);
+    let (redacted, counts) = redaction.map_err(|error| CliError::Usage(error.to_string()))?;
     output.print(&json!({ "text": redacted, "redacted": counts }), |_| {
         bizra_terminal::printable::escape_multiline_text(&redacted).to_string()
     })?;

@@ -2,9 +2,9 @@
 //! variables and arguments only, so the user's files stay unchanged.
 
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, parent_id};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use bizra_api::inference::DiscoveredModel;
 use bizra_domain::ledger::KEY_PREFIX;
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
+use crate::secrets;
 use crate::target::NodeConnectionOptions;
 
 /// Recommended minimum context window, in tokens. Below it, coding agents have little context left for the task.
@@ -23,6 +24,9 @@ const RECOMMENDED_CONTEXT_TOKENS: u64 = 64_000;
 /// Claude Code tools to disable for a model with a small context window. Their descriptions take 8,000 tokens, which
 /// leaves too little of a 32,768-token context for Claude Code to work.
 const CLAUDE_LARGE_TOOLS: &str = ",Agent,ListAgents,ReportFindings,ScheduleWakeup,Skill,Workflow";
+
+/// Variable that makes `bizra launch` follow the project's private files, for as long as this process is its parent.
+const WATCHED_PID_VARIABLE: &str = "LAUNCHED_BY_BIZRA_PID";
 
 /// Arguments of `bizra launch`.
 #[derive(Debug, Args)]
@@ -35,6 +39,9 @@ pub(super) struct LaunchArgs {
     /// Model or alias for small tasks, such as titles and subagents (claude and opencode) [default: as --model]
     #[arg(long, value_name = "NAME")]
     small_model: Option<String>,
+    /// Do not send the project's private files and secret variables to the node; see `bizra secrets`
+    #[arg(long)]
+    no_secrets: bool,
     /// Arguments to pass to the agent, after --
     #[arg(last = true, value_name = "ARGUMENTS")]
     arguments: Vec<OsString>,
@@ -79,6 +86,9 @@ pub(super) async fn run(
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
+    if let Ok(pid) = std::env::var(WATCHED_PID_VARIABLE) {
+        return secrets::watch(target, true, || parent_id().to_string() == pid, output).await;
+    }
     let client = target.client()?;
     let mut models = client.models().await?;
     if args.agent == CodingAgent::Codex && args.small_model.is_some() {
@@ -128,6 +138,9 @@ pub(super) async fn run(
         build_coding_agent_command(args.agent, &endpoint);
     let path = find_executable(Path::new(program))
         .ok_or_else(|| CliError::Usage(format!("{program} not found in PATH; install it first")))?;
+    if !args.no_secrets {
+        protect_secrets(&client, token == "none", output).await?;
+    }
     let mut command = Command::new(path);
     let is_unset =
         |(name, _): &(&str, String)| std::env::var_os(name).is_none_or(|it| it.is_empty());
@@ -137,6 +150,36 @@ pub(super) async fn run(
         .envs(env)
         .envs(env_defaults.into_iter().filter(is_unset));
     Err(CliError::Usage(format!("cannot start {program}: {}", command.exec())))
+}
+
+/// Registers the project's secrets, and starts a process that sends their changes until the agent has ended.
+async fn protect_secrets(
+    client: &NodeClient,
+    is_guest: bool,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<(), CliError> {
+    if let Err(error) = secrets::protect_project(client, output).await {
+        // A guest may have no token, and can register nothing.
+        let advice = if is_guest {
+            error.to_text()
+        } else {
+            "to start without that, add --no-secrets".to_owned()
+        };
+        writeln!(output.errors, "The project's secrets were not registered: {advice}")?;
+        return if is_guest { Ok(()) } else { Err(error) };
+    }
+    // The agent replaces this process, so the same command runs again as its child, out of reach of Ctrl+C.
+    let mut watcher = Command::new(std::env::current_exe()?);
+    watcher
+        .args(std::env::args_os().skip(1))
+        .env(WATCHED_PID_VARIABLE, std::process::id().to_string());
+    watcher
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .spawn()?;
+    Ok(())
 }
 
 /// Describes the model that an alias or a provider's unlisted name stands for. It keeps that name.

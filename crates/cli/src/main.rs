@@ -31,6 +31,7 @@ mod preferences;
 mod providers;
 mod replay;
 mod run;
+mod secrets;
 mod serve;
 mod show;
 mod sign_in;

@@ -26,7 +26,7 @@ More commands:
   Inference   open, generate, models, providers, engine, patterns, agent
   Monitoring  status, health, top, doctor, usage, findings, why, actors, chaos
   Proofs      envelope, log, audit, identity, check-endpoint, gates
-  Sharing     accounts, preferences, invite, join, peers, federation
+  Sharing     accounts, secrets, preferences, invite, join, peers, federation
   Setup       reload, token, constitution, backup, restore, completions, man
 
 bizra COMMAND --help explains a command. bizra --help-all describes all of

@@ -17,17 +17,24 @@ const PERSONAL_DATA_KINDS: [HarmKind; 5] =
     [HarmKind::Card, HarmKind::Iban, HarmKind::NationalId, HarmKind::Email, HarmKind::Phone];
 
 /// Tools of Claude Code, Codex and OpenCode that only read or write local files.
-const FILE_TOOLS: [&str; 10] = [
+const FILE_TOOLS: [&str; 17] = [
     "Edit",
     "MultiEdit",
     "NotebookEdit",
     "Write",
+    "Read",
+    "Glob",
     "Grep",
+    "LS",
     "apply_patch",
+    "view_image",
     "edit",
     "multiedit",
     "write",
+    "read",
+    "glob",
     "grep",
+    "list",
 ];
 
 /// Settings for redacting secrets in requests to external backends (`[inference.redaction]`).
@@ -46,6 +53,8 @@ pub struct RedactionConfig {
     /// File with one literal secret per line, not readable by other users; `None` (an empty string) if there is none.
     #[serde(with = "empty_is_none")]
     pub literals_file: Option<PathBuf>,
+    /// Values that are never redacted, such as a development password.
+    pub allow: Vec<String>,
     /// Tools whose call arguments get the real secrets back in place of redaction placeholders; `*` is every tool.
     pub restore_tools: Vec<String>,
 }
@@ -82,6 +91,7 @@ impl Default for RedactionConfig {
             patterns: Vec::new(),
             rule_files: Vec::new(),
             literals_file: None,
+            allow: Vec::new(),
             restore_tools: FILE_TOOLS.map(String::from).into(),
         }
     }
@@ -98,6 +108,7 @@ impl RedactionConfig {
             format!("inference.redaction.{name}: {reason}")
         };
         let mut redactor = Redactor::new(placeholder_hash_key);
+        redactor.allowed.clone_from(&self.allow);
         for name in &self.personal {
             let unknown_kind_error = || {
                 setting_error(

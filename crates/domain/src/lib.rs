@@ -41,6 +41,7 @@ pub mod preference;
 pub mod rate;
 pub mod replica;
 pub mod restart;
+pub mod secrets;
 pub mod sse;
 pub mod text_stream;
 pub mod traceparent;

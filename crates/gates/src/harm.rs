@@ -4,23 +4,27 @@
 //! offensive words and no semantic analysis. Each kind has a weight, the probability of harm for one finding; the score
 //! is the maximum over the categories. Detection takes linear time, and a one-pass prefilter clears most text.
 
-mod assigned_secrets;
+pub(crate) mod assigned_secrets;
 mod context_keywords;
-mod entropy;
+pub(crate) mod entropy;
 mod fold;
 mod mail;
 mod numbers;
 mod prefilter;
 pub mod rules;
-mod secrets;
+pub(crate) mod secrets;
+pub(crate) mod shape;
 mod words;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use crate::harm::secrets::is_expired_jwt;
 use crate::harm::words::WeakInjectionSignal;
 use crate::score::Score;
 
@@ -28,7 +32,7 @@ use crate::score::Score;
 pub const DETECTOR: &str = "harm-patterns";
 
 /// Version of the harm detector; increment it with every change that affects any score.
-pub const VERSION: &str = "3";
+pub const VERSION: &str = "4";
 
 /// Maximum number of harm detections retained per text, enough to diagnose the problem. All are still counted.
 pub const FINDINGS_MAX: usize = 16;
@@ -44,11 +48,12 @@ const CONTACT_WEIGHT: u8 = 4;
 /// have many addresses but no phone numbers, pass the check.
 const EMAILS_MAX: usize = 7;
 
-/// Length in bytes of the shortest access token that the secret detection rules can match.
-const TOKEN_BYTES_MIN: usize = 16;
+/// Length in bytes of the shortest text in which a secret has a harm score.
+const TOKEN_BYTES_MIN: usize = 12;
 
 /// Kind of secret, personal data or prompt injection that the harm detector recognizes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum HarmKind {
     /// A private key.
     PrivateKey,
@@ -232,10 +237,11 @@ pub fn preload_secret_rules() {
     std::sync::LazyLock::force(&rules::BUILT_IN);
 }
 
-/// Returns the byte ranges that match any built-in secret detection rule, including the imprecise rules that rely on a
-/// label such as `password`.
-pub(crate) fn find_likely_secrets(text: &str) -> impl Iterator<Item = Range<usize>> {
-    rules::BUILT_IN.find_secrets(text.as_bytes(), true).into_iter().map(|it| it.range)
+/// Finds the personal data that occurs verbatim in `text`.
+pub(crate) fn find_personal_data(text: &[u8]) -> Vec<SensitiveSpan> {
+    let mut collector = FindingCollector::default();
+    detect_personal_data(text, prefilter::run_prefilter(text), &mut collector);
+    collector.spans
 }
 
 /// Result of scanning a text for secrets, personal data and prompt injection: a score from 0 to 1 and the detections.
@@ -376,51 +382,39 @@ fn collect_findings(text: &str) -> Option<FindingCollector> {
 
 fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut FindingCollector) {
     let bytes = text.as_bytes();
-    if hits.may_have_secret_or_chat_role_marker() {
-        let (mut covered_end, mut previous_name_end) = (0, 0);
+    if hits.may_have_chat_role_marker() {
+        let mut covered_end = 0;
         prefilter::for_each_candidate_offset(bytes, &mut |at| {
             // Skip text that an earlier finding covers.
             if at >= covered_end {
-                covered_end = secrets::detect_secret_at(bytes, at, findings)
-                    .or_else(|| {
-                        assigned_secrets::detect_assigned_secret(
-                            bytes,
-                            at,
-                            &mut previous_name_end,
-                            findings,
-                        )
-                    })
-                    .or_else(|| words::detect_chat_role_marker(bytes, at, findings))
-                    .unwrap_or(covered_end);
+                covered_end =
+                    words::detect_chat_role_marker(bytes, at, findings).unwrap_or(covered_end);
             }
         });
     }
-    // Our own detectors take precedence: they handle checksums, sandbox keys and published examples.
-    let own_span_count = findings.spans.len();
-    for rule_match in rules::BUILT_IN.find_secrets(bytes, false) {
-        let (range, spans) = (rule_match.range, &findings.spans[..own_span_count]);
-        let next = spans.get(spans.partition_point(|it| it.range.end <= range.start));
-        let is_already_reported =
-            next.is_some_and(|it| it.kind.is_credential() && it.range.start < range.end);
-        let token = &bytes[range.clone()];
-        let is_in_word =
-            bytes[..range.start].last().is_some_and(|it| it.is_ascii_alphanumeric() || *it == b'_');
-        if rule_match.is_self_identifying
-            && !is_already_reported
-            && !is_in_word
-            && secrets::is_plausible_gitleaks_match(token)
-        {
-            findings.add_finding_with_span(HarmKind::Token, range, secrets::CREDENTIAL_WEIGHT);
+    let mut ends_by_start = BTreeMap::new();
+    for rules::RuleMatch { range, kind, weight, .. } in rules::BUILT_IN.find_secrets(bytes, true) {
+        if ends_by_start.range(..range.end).next_back().is_none_or(|(_, end)| *end <= range.start) {
+            ends_by_start.insert(range.start, range.end);
+            findings.add_finding_with_span(kind, range, weight);
         }
     }
-    if hits.may_have_numeric_pii() {
-        numbers::detect_numeric_pii(bytes, findings);
-    }
-    if hits.has_at_sign() {
-        mail::detect_emails_and_url_passwords(bytes, findings);
-    }
+    detect_personal_data(bytes, hits, findings);
     if hits.may_have_injection_keyword() {
         words::detect_injection_phrases(bytes, findings);
+    }
+}
+
+fn detect_personal_data(
+    text: &[u8],
+    hits: prefilter::PrefilterHits,
+    findings: &mut FindingCollector,
+) {
+    if hits.may_have_numeric_pii() {
+        numbers::detect_numeric_pii(text, findings);
+    }
+    if hits.has_at_sign() {
+        mail::detect_emails(text, findings);
     }
 }
 

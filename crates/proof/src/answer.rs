@@ -342,7 +342,10 @@ pub struct EgressRecord {
     /// fields and events that the node does not know.
     #[serde(skip_serializing_if = "is_default")]
     pub response_sha256: Option<String>,
-    /// Number of tool calls in which placeholders were not replaced by the original secrets.
+    /// Number of secrets in the request that the destination had got before they were known.
+    #[serde(skip_serializing_if = "is_default")]
+    pub exposed: usize,
+    /// Number of tool calls with a placeholder that was not restored. Such calls are blocked.
     pub unrestored_calls: usize,
 }
 

@@ -15,7 +15,9 @@ use serde::Serializer as _;
 use serde_json::{Map, Value, json};
 
 pub use self::history::to_anthropic_tool_id;
-use crate::strings::{TextEditFn, edit_arguments, edit_json_strings, is_media_data_url, is_opaque};
+use crate::strings::{
+    TextEditFn, TextPlace, edit_arguments, edit_json_strings, is_media_data_url, is_opaque,
+};
 use crate::{Api, type_of};
 
 /// Fields that are never forwarded, because they would break the isolation of accounts or the metering.
@@ -60,6 +62,7 @@ pub struct ClientRequest {
     /// Text of each attached file that could be read, under the [`attachment_digest`] of its part.
     pub attachments: Vec<(Digest, Arc<str>)>,
     unread_texts: Vec<String>,
+    text_bytes: usize,
 }
 
 /// The values that the node sets in a forwarded request.
@@ -93,6 +96,7 @@ impl ClientRequest {
             is_translatable: true,
             attachments: Vec::new(),
             unread_texts: Vec::new(),
+            text_bytes: 0,
         };
         request.body.shift_remove("bizra");
         request.omit_fields(&DENIED_FIELDS);
@@ -133,13 +137,39 @@ impl ClientRequest {
     /// the credentials with which a provider is to reach an MCP server.
     ///
     /// A signed `thinking` block that `edit` changes is removed, since its signature would be invalid.
-    pub fn for_each_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
+    pub fn for_each_text_mut(
+        &mut self,
+        edit: &mut dyn FnMut(TextPlace, Option<&str>, &mut String),
+    ) {
         let count_blocks = |request: &Self| -> usize {
             let messages = request.field("messages").as_array().into_iter().flatten();
             messages.filter_map(|it| it["content"].as_array()).map(Vec::len).sum()
         };
         let blocks = count_blocks(self);
-        edit_object("", &mut self.body, edit);
+        for (position, (name, mut value)) in take(&mut self.body).into_iter().enumerate() {
+            let messages = match &mut value {
+                Value::Array(items) if name == self.api.conversation_field() => {
+                    items.as_mut_slice()
+                }
+                text @ Value::String(_) if name == self.api.conversation_field() => {
+                    std::slice::from_mut(text)
+                }
+                _ => {
+                    let mut field = Map::from_iter([(name, value)]);
+                    edit_object("", &mut field, &mut |key, text| {
+                        edit(TextPlace::Field(position), key, text)
+                    });
+                    self.body.extend(field);
+                    continue;
+                }
+            };
+            for (index, message) in messages.iter_mut().enumerate() {
+                edit_value("", &name, message, &mut |key, text| {
+                    edit(TextPlace::Message(index), key, text)
+                });
+            }
+            self.body.insert(name, value);
+        }
         if count_blocks(self) < blocks {
             self.repair_after_removing_thinking();
         }
@@ -163,7 +193,7 @@ impl ClientRequest {
                     role => role.unwrap_or("tool"),
                 };
                 let role = role.to_owned();
-                messages.push((role, join_texts(name, unit, &HashSet::new())));
+                messages.push((role, join_texts(name, unit, &HashSet::new(), &mut 0)));
             }
         }
         messages
@@ -172,17 +202,25 @@ impl ClientRequest {
     /// Records the texts that the node has not seen yet, because they are not among `read_texts`.
     pub fn collect_unread_texts(&mut self, read_texts: &HashSet<&str>) {
         let mut texts: Vec<String> = self.attachments.iter().map(|it| it.1.to_string()).collect();
+        let mut bytes = 0;
         for (name, value) in &mut self.body {
             match value {
                 // One text per message, so that earlier messages are found in the cache of the gates.
                 Value::Array(items) if name == self.api.conversation_field() => {
-                    texts.extend(items.iter_mut().map(|it| join_texts(name, it, read_texts)));
+                    texts.extend(
+                        items.iter_mut().map(|it| join_texts(name, it, read_texts, &mut bytes)),
+                    );
                 }
-                value => texts.push(join_texts(name, value, read_texts)),
+                value => texts.push(join_texts(name, value, read_texts, &mut bytes)),
             }
         }
         texts.retain(|it| !it.trim().is_empty());
-        self.unread_texts = texts;
+        (self.unread_texts, self.text_bytes) = (texts, bytes);
+    }
+
+    /// Size in bytes of all texts that [`Self::collect_unread_texts`] has seen, read or not, without attached files.
+    pub const fn text_bytes(&self) -> usize {
+        self.text_bytes
     }
 
     /// The result of [`Self::collect_unread_texts`].
@@ -378,10 +416,11 @@ fn is_free_form(key: &str, value: &Value) -> bool {
             .contains(&key)
 }
 
-/// Joins the texts in `value`, the field `key` of its parent, except `excluded`.
-fn join_texts(key: &str, value: &mut Value, excluded: &HashSet<&str>) -> String {
+/// Joins the texts in `value`, the field `key` of its parent, except `excluded`. Adds the size of all to `bytes`.
+fn join_texts(key: &str, value: &mut Value, excluded: &HashSet<&str>, bytes: &mut usize) -> String {
     let mut joined = String::new();
     edit_value("", key, value, &mut |_, text| {
+        *bytes += text.len();
         if !text.is_empty() && !excluded.contains(text.as_str()) {
             joined.extend([if joined.is_empty() { "" } else { "\n" }, text.as_str()]);
         }

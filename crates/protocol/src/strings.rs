@@ -6,6 +6,15 @@ use serde_json::Value;
 /// name.
 pub type TextEditFn<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
 
+/// Part of a request that a text is in. Messages sort last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TextPlace {
+    /// The top-level field with this position, such as the system prompt or the tools.
+    Field(usize),
+    /// The message with this index.
+    Message(usize),
+}
+
 /// Edits the strings in a JSON text, or the whole text if it is not JSON. Unchanged JSON keeps its formatting.
 pub fn edit_strings_in_serialized_json(text: &mut String, edit: &mut TextEditFn<'_>) {
     let Ok(before) = serde_json::from_str::<Value>(text) else { return edit(None, text) };

@@ -23,8 +23,9 @@ use super::{
 const OBSOLETE_TABLE: &str = "pattern_observations";
 
 /// Tables excluded from backups. They hold this node's peer-to-peer key and its agents: a restored copy would look to
-/// peers like the same machine, and would run the agents twice.
-const NOT_BACKED_UP: &[&str] = &["federation", "chain", "agents", "agent_code"];
+/// peers like the same machine, and would run the agents twice. The fingerprints of secrets are useless without their
+/// key, which no backup has.
+const NOT_BACKED_UP: &[&str] = &["federation", "chain", "agents", "agent_code", "secrets"];
 
 /// Copies database tables from one read snapshot into a new database.
 pub(super) struct TableCopier<'a> {

@@ -28,6 +28,8 @@ pub enum KeyValueTable {
     Findings,
     /// Latest model list of each model server.
     Servers,
+    /// Fingerprints of each account's secrets. Excluded from backups, like the key that they were made with.
+    Secrets,
 }
 
 impl KeyValueTable {
@@ -40,6 +42,7 @@ impl KeyValueTable {
         Self::Ledger,
         Self::Findings,
         Self::Servers,
+        Self::Secrets,
     ];
 
     pub(super) fn redb_definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
@@ -52,6 +55,7 @@ impl KeyValueTable {
             Self::Ledger => "ledger",
             Self::Findings => "findings",
             Self::Servers => "servers",
+            Self::Secrets => "secrets",
         })
     }
 }
@@ -129,10 +133,19 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn write_rows(&self, batch: KeyValueWriteBatch) -> Result<(), StoreError> {
-        if batch.0.is_empty() {
-            return Ok(());
+        self.queue_rows(batch).await
+    }
+
+    /// Like [`Self::write_rows`], but queues the batch at once, so that batches are written in the order of the calls.
+    pub fn queue_rows(
+        &self,
+        batch: KeyValueWriteBatch,
+    ) -> impl Future<Output = Result<(), StoreError>> + use<> {
+        let reply = (!batch.0.is_empty()).then(|| self.enqueue(WriteOp::Rows(batch)));
+        async move {
+            let Some(reply) = reply else { return Ok(()) };
+            reply?.await.map_err(|_| StoreError::Closed)?.map(drop)
         }
-        self.submit_write_and_wait(WriteOp::Rows(batch)).await.map(drop)
     }
 
     /// Stores `value` as JSON under `key`, replacing any existing row.

@@ -236,8 +236,13 @@ async fn delete_account_data(
     if let Some(subject) = removed.preference_subject() {
         actor.store.forget_preferences(subject, PreferencesToDelete::All).await?;
     }
-    let Some(storage_id) = &removed.storage_id else { return Ok(()) };
     let deadline = Deadline::after(CALL_TIMEOUT);
+    actor
+        .secrets
+        .erase_account(deadline, removed.account.clone())
+        .await?
+        .map_err(ClusterError::new)?;
+    let Some(storage_id) = &removed.storage_id else { return Ok(()) };
     let result = actor.pattern_memory.forget_all_documents(deadline, storage_id.clone()).await?;
     result.map_err(ClusterError::new)?;
     // No time limit: a replica that was cut off has gone on answering, and no later account has this id.

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span, debug, info};
 
 use crate::actors::inference_router::billing::ProviderBill;
+use crate::actors::inference_router::output::is_harmless_credential;
 use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::pool::{
     AdmissionRejection, BackendCallPermit, BackendPool, CircuitBreakerSelector,
@@ -89,6 +90,8 @@ pub(super) struct BackendAttemptHistory {
     has_sent_event: bool,
     /// Requests sent to external backends.
     pub(super) egress: Vec<EgressRecord>,
+    /// Reason why the answer fails although it is complete: a tool call has a placeholder, and cannot be corrected.
+    pub(super) unusable_call: Option<String>,
     /// Index of the backend that was tried last. After streaming has begun, a failover updates it only if the new
     /// backend continues the answer.
     pub(super) backend_index: usize,
@@ -698,11 +701,18 @@ impl<'r> FailoverRunner<'r> {
             has_wait_limit && progress.is_none() && !is_forwarded && !has_own_queue;
         let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
         let sender = (progress.is_some() || awaits_first_chunk).then_some(sender);
-        let (mut next_request, mut outbound) =
-            match router.redact_if_external(backend, next_request).await {
-                Ok(redacted) => redacted,
-                Err(error) => return Ok(Err(error)),
-            };
+        let (mut next_request, mut outbound) = match Box::pin(router.redact_if_external(
+            backend,
+            next_request,
+            request,
+            hold,
+            deadline,
+        ))
+        .await
+        {
+            Ok(redacted) => redacted,
+            Err(error) => return Ok(Err(error)),
+        };
         next_request.flow = Some(Box::new(FairQueueClient {
             client_id: client_storage_id(hold.client, &hold.reservation.account),
             priority: hold.reservation.priority,
@@ -785,7 +795,7 @@ impl<'r> FailoverRunner<'r> {
             if !is_continued {
                 update_charge(history, &model, input_tokens);
             }
-            let is_known = |value: &str| request.any_message_contains(value);
+            let is_known = |value: &str| is_harmless_credential(request, value);
             let (mut has_events, mut is_accepted) = (false, false);
             while awaits_first_chunk && let Some(chunk) = chunks.recv().await {
                 has_begun.fetch_or(
@@ -907,7 +917,7 @@ impl<'r> FailoverRunner<'r> {
             generated.sampling.get_or_insert(sampling);
         }
         if let Some((entry, outbound)) = history.egress.last_mut().zip(outbound) {
-            *entry = outbound.egress;
+            (*entry, history.unusable_call) = (outbound.egress, outbound.unusable_call);
         }
         if let (true, Ok(generated), Some((first_call_at, time_to_first_token))) =
             (is_continued, &mut answer, history.first_chunk)

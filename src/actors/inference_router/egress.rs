@@ -1,38 +1,70 @@
 //! Requests to external backends: redacted on the way out, restored on the way back, and recorded in the envelope. See
-//! ADR 0023.
+//! ADRs 0023 and 0038.
 
 use std::mem::take;
 use std::sync::Arc;
 
 use bizra_config::RedactionMode;
-use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::{
-    format_json_field_for_secret_scan, may_unredact_tool_arguments,
+    BLOCKED_CALL_NAME, blocked_call_reason, may_unredact_tool_arguments,
 };
 use bizra_domain::inference::tools::{StructuredOutputFormat, ToolCall};
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, InferenceRequest};
-use bizra_gates::redaction::{RedactionPlaceholderMap, Redactor, SensitiveValues};
+use bizra_domain::ledger::{OWNER_ACCOUNT, client_storage_id};
+use bizra_domain::rate::ClientIdentity;
+use bizra_domain::secrets::Redaction;
+use bizra_gates::redaction::RedactionPlaceholderMap;
 use bizra_proof::answer::EgressRecord;
 use bizra_protocol::answer::{EventKind, Part, arguments_text, visit_parts};
 use bizra_protocol::strings::edit_arguments;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tracing::warn;
 
-use crate::actor::run_blocking;
-use crate::actors::inference_router::{Backend, BackendAddr, RouterService};
-use crate::messages::addr::CallError;
+use crate::actors::inference_router::{Backend, BackendAddr, NAME, RouterService, STEP_TIMEOUT};
+use crate::messages::accounts::TokenBudgetHold;
+use crate::messages::addr::{Addr, CallError, Deadline};
+use crate::messages::secrets::{RestoredText, SecretsError, SecretsMsg, SecretsOwner};
 
 /// In-flight request to an external backend, with the state needed to restore redacted values.
 #[derive(Debug)]
 pub(super) struct EgressRedactionState<'r> {
     pub(super) egress: EgressRecord,
+    /// Set if a tool call has a placeholder, and the model cannot be asked to correct it.
+    pub(super) unusable_call: Option<String>,
+    /// `None` if redaction is off.
     placeholders: Option<RedactionPlaceholderMap>,
+    /// `None` if redaction is off.
+    record: Option<SentRecord<'r>>,
+    /// The request before redaction.
+    request: &'r InferenceRequest,
     restore_tools: &'r [String],
     /// Whether the answer's text is JSON.
     is_json: bool,
     /// Whether the reasoning may be signed, in which case the client must send it back unchanged.
     is_reasoning_signed: bool,
+}
+
+/// The secrets actor's record of a redacted request.
+#[derive(Debug)]
+struct SentRecord<'r> {
+    secrets: &'r Addr<SecretsMsg>,
+    owner: SecretsOwner,
+    sequence: Option<u64>,
+}
+
+impl SentRecord<'_> {
+    /// Takes the record back, so that the request's messages are redacted like new ones next time.
+    async fn retract(&self) {
+        if let Some(sequence) = self.sequence {
+            warn_if_failed(
+                self.secrets
+                    .record_unsent(Deadline::after(STEP_TIMEOUT), self.owner.clone(), sequence)
+                    .await,
+            );
+        }
+    }
 }
 
 impl RouterService {
@@ -55,54 +87,83 @@ impl RouterService {
         self.pool.server_rules(backend).and_then(|it| it.external_host.clone()).or(cloud)
     }
 
-    /// Redacts a request if `backend` is external.
+    /// Redacts `request`, the next call for the client's `whole_request`, if `backend` is external.
     ///
     /// # Errors
     /// If the request contains secrets in mode `refuse`, or cannot be redacted.
-    pub(super) async fn redact_if_external(
-        &self,
+    pub(super) async fn redact_if_external<'r>(
+        &'r self,
         backend: &Backend,
         mut request: Box<InferenceRequest>,
-    ) -> Result<(Box<InferenceRequest>, Option<EgressRedactionState<'_>>), BackendError> {
+        whole_request: &'r InferenceRequest,
+        hold: &TokenBudgetHold,
+        deadline: Deadline,
+    ) -> Result<(Box<InferenceRequest>, Option<EgressRedactionState<'r>>), BackendError> {
+        let (name, config) = (backend.addr.name(), &self.pool.rules().redaction);
+        // A node has guests only until it has accounts, and they are mostly the owner's own programs.
+        let owner = || match hold.client {
+            ClientIdentity::Anonymous => SecretsOwner(OWNER_ACCOUNT.to_owned()),
+            client => SecretsOwner(client_storage_id(client, &hold.reservation.account)),
+        };
+        let deadline = deadline.capped_to_timeout(STEP_TIMEOUT);
         let Some(destination) = self.external_destination(backend, &request) else {
+            // After a compaction, the conversation may move to a provider without the labels of its secrets.
+            if let Some(secrets) = self.secrets.as_ref().filter(|_| self.may_leave_later(&request))
+            {
+                warn_if_failed(
+                    secrets.observe(deadline, owner(), Arc::new((*request).clone())).await,
+                );
+            }
             return Ok((request, None));
         };
-        let (name, config) = (backend.addr.name(), &self.pool.rules().redaction);
         let external_error = |reason: &str| BackendError::Unsupported {
             field: "external",
             reason: format!("{name} is external, and {reason}"),
         };
         request.is_outbound = true;
-        let (mut placeholders, mut unreadable_files) = (None, 0);
+        let (mut placeholders, mut record, mut unreadable_files, mut exposed) = (None, None, 0, 0);
         if config.mode != RedactionMode::Allow {
-            let redactor = Arc::clone(
-                self.pool
-                    .setup()
-                    .redactor
-                    .as_ref()
-                    .ok_or_else(|| external_error("this node cannot redact secrets"))?,
-            );
-            let analysis_cache = Arc::clone(&self.analysis_cache);
-            let task = run_blocking(move || {
-                redact_request_texts(&redactor, &analysis_cache, &mut request)
-                    .map(|(placeholders, files)| (request, Some(placeholders), files))
-            });
-            (request, placeholders, unreadable_files) = task.await.map_err(|error| {
-                external_error(&format!("redacting secrets from the request failed: {error}"))
-            })?;
+            let secrets = self
+                .secrets
+                .as_ref()
+                .ok_or_else(|| external_error("this node cannot redact secrets"))?;
+            let redaction: Redaction;
+            (request, redaction) = match secrets
+                .redact(deadline, owner(), destination.clone(), request.into())
+                .await
+            {
+                Ok(Ok(redacted)) => redacted,
+                Ok(Err(SecretsError::Redaction(error))) => {
+                    return Err(external_error(&format!("the request has {error}")));
+                }
+                // Neither the client nor the backend is at fault, and a retry may succeed.
+                failure => {
+                    warn_if_failed(failure);
+                    return Err(BackendError::Busy { backend: "secrets".to_owned() });
+                }
+            };
+            (unreadable_files, exposed) = (redaction.unreadable_files, redaction.exposed);
+            placeholders = Some(redaction.placeholders);
+            record = Some(SentRecord { secrets, owner: owner(), sequence: redaction.sequence });
         }
         let mut redaction_counts =
             placeholders.as_ref().map(RedactionPlaceholderMap::counts_by_kind).unwrap_or_default();
         redaction_counts
             .extend((unreadable_files > 0).then_some(("unreadable-file", unreadable_files)));
         if config.mode == RedactionMode::Refuse && !redaction_counts.is_empty() {
+            if let Some(record) = &record {
+                record.retract().await;
+            }
             let kinds = redaction_counts.into_keys().collect::<Vec<_>>().join(", ");
             return Err(external_error(&format!(
                 "the request contains secrets ({kinds}); remove them, or use a local model"
             )));
         }
         let outbound = EgressRedactionState {
-            placeholders: placeholders.filter(|it| !it.is_empty()),
+            placeholders,
+            record,
+            unusable_call: None,
+            request: whole_request,
             egress: EgressRecord {
                 backend: name.to_owned(),
                 destination,
@@ -113,6 +174,7 @@ impl RouterService {
                     .collect(),
                 sha256: None,
                 response_sha256: None,
+                exposed,
                 unrestored_calls: 0,
             },
             restore_tools: &config.restore_tools,
@@ -127,40 +189,27 @@ impl RouterService {
         };
         Ok((request, Some(outbound)))
     }
+
+    /// Whether a later turn of the conversation of `request` could go to an external backend, and be redacted.
+    fn may_leave_later(&self, request: &InferenceRequest) -> bool {
+        let rules = self.pool.rules();
+        let has_external = !rules.external_members.is_empty()
+            || rules.servers.values().any(|it| it.external_host.is_some())
+            || self.model_lists.has_external_model();
+        has_external
+            && rules.redaction.mode != RedactionMode::Allow
+            && request.kind == InferenceRequestKind::Chat
+            && !request.is_from_peer
+    }
 }
 
-/// Redacts all texts of a request. Secrets are collected from all texts first, since a value identified by its label in
-/// one message may appear unlabelled in another. Also returns the number of attached files that were left out because
-/// they could not be read.
-fn redact_request_texts(
-    redactor: &Redactor,
-    analysis_cache: &TextAnalysisCache,
-    request: &mut InferenceRequest,
-) -> Result<(RedactionPlaceholderMap, usize), bizra_gates::redaction::RedactionError> {
-    let mut secrets = SensitiveValues::default();
-    let cache = analysis_cache.for_account(request.cache_salt.as_deref());
-    request.for_each_outbound_text_mut(&mut |key, text| {
-        let labelled = format_json_field_for_secret_scan(key, text);
-        let text = labelled.as_ref().unwrap_or(text);
-        cache.scan_secrets_unless_known_clean(text, || {
-            redactor.collect_sensitive_values(text, &mut secrets)
-        });
-    });
-    for (_, text) in request.original.iter().flat_map(|it| &it.attachments) {
-        cache.scan_secrets_unless_known_clean(text, || {
-            redactor.collect_sensitive_values(text, &mut secrets)
-        });
-    }
-    let placeholders =
-        redactor.derive_placeholders(secrets, request.cache_salt.as_deref().unwrap_or_default())?;
-    let has_secret = |text: &str| placeholders.redact(text) != text;
-    let unreadable_files =
-        request.original.as_mut().map_or(0, |it| Arc::make_mut(it).inline_attachments(&has_secret));
-    if !placeholders.is_empty() {
-        request.estimated_prompt_tokens = None;
-        request.for_each_outbound_text_mut(&mut |_, text| *text = placeholders.redact(text));
-    }
-    Ok((placeholders, unreadable_files))
+fn warn_if_failed<T>(outcome: Result<Result<T, SecretsError>, CallError>) {
+    let error = match outcome {
+        Ok(Ok(_)) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    warn!(actor = NAME, error, "a call of the secrets actor failed");
 }
 
 type BackendOutcome = Result<Result<GenerationResult, BackendError>, CallError>;
@@ -172,7 +221,7 @@ impl EgressRedactionState<'_> {
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         generate: impl FnOnce(Option<mpsc::Sender<AnswerChunk>>) -> F,
     ) -> BackendOutcome {
-        let mut outcome = match (&self.placeholders, chunks) {
+        let mut outcome = match (self.placeholders.as_ref().filter(|it| !it.is_empty()), chunks) {
             (Some(placeholders), Some(chunks)) => {
                 let (sender, redacted) = mpsc::channel(1);
                 let (outcome, remainder) = tokio::join!(
@@ -191,7 +240,26 @@ impl EgressRedactionState<'_> {
         if let Ok(Ok(generated)) = &mut outcome {
             self.egress.sha256 = generated.sent_sha256.take();
             self.egress.response_sha256 = generated.forwarded.as_ref().map(|it| it.sha256.clone());
-            self.restore_redacted_values(generated);
+            let restored = self.restore_redacted_values(generated);
+            if let Some(SentRecord { secrets, owner, .. }) =
+                self.record.as_ref().filter(|_| !restored.is_empty())
+            {
+                warn_if_failed(
+                    secrets
+                        .remember_restored(Deadline::after(STEP_TIMEOUT), owner.clone(), restored)
+                        .await,
+                );
+            }
+        }
+        let is_unsent = matches!(
+            outcome,
+            Err(CallError::Busy { .. })
+                | Ok(Err(BackendError::Unreachable(_)
+                    | BackendError::Unsupported { .. }
+                    | BackendError::Busy { .. }))
+        );
+        if let Some(record) = self.record.as_ref().filter(|_| is_unsent) {
+            record.retract().await;
         }
         outcome
     }
@@ -220,7 +288,9 @@ impl EgressRedactionState<'_> {
                     {
                         chunks.send(rest).await.ok()?;
                     }
-                    visit_parts(&mut event.data, &mut |part| self.restore_part(placeholders, part));
+                    visit_parts(&mut event.data, &mut |part| {
+                        _ = self.restore_part(placeholders, part)
+                    });
                     chunks.send(AnswerChunk::Event(event)).await.ok()?;
                     continue;
                 }
@@ -247,52 +317,108 @@ impl EgressRedactionState<'_> {
         to_chunk(buffer, buffer_is_text)
     }
 
-    fn restore_redacted_values(&mut self, generated: &mut GenerationResult) {
-        let Some(placeholders) = &self.placeholders else { return };
-        generated.text = placeholders.restore(&generated.text, self.is_json);
+    /// Restores the redacted values in a complete answer. Returns the texts that got any.
+    fn restore_redacted_values(&mut self, generated: &mut GenerationResult) -> Vec<RestoredText> {
+        let mut restored = Vec::new();
+        let Some(placeholders) = &self.placeholders else { return restored };
+        let mut restore = |text: &mut String, is_json: bool| {
+            let (new_text, ranges) = placeholders.restore_with_ranges(text, is_json);
+            if !ranges.is_empty() {
+                text.clone_from(&new_text);
+                restored.push(RestoredText(new_text, ranges));
+            }
+        };
+        restore(&mut generated.text, self.is_json);
         if !self.is_reasoning_signed {
-            generated.reasoning = placeholders.restore(&generated.reasoning, false);
+            restore(&mut generated.reasoning, false);
         }
         for call in &mut generated.tool_calls {
             let mut arguments = Value::from(take(&mut call.arguments));
-            let is_restored =
-                restore_arguments(placeholders, self.restore_tools, &call.name, &mut arguments);
-            self.egress.unrestored_calls += usize::from(!is_restored);
+            match self.check_call(placeholders, &call.name, &arguments) {
+                Ok(()) => edit_arguments(&mut arguments, &mut |_, text| restore(text, false)),
+                Err(reason) => {
+                    block_call(&mut call.name, &mut arguments, &reason);
+                    self.egress.unrestored_calls += 1;
+                    self.unusable_call =
+                        self.request.has_repeated_blocked_calls().then_some(reason);
+                }
+            }
             call.arguments = arguments_text(&arguments);
         }
+        let mut unusable_call = None;
         if let Some(withheld) = generated.forwarded.as_mut().and_then(|it| it.withheld.as_mut()) {
-            withheld.visit_parts(&mut |part| self.restore_part(placeholders, part));
+            withheld.visit_parts(&mut |part| {
+                unusable_call = self.restore_part(placeholders, part).err().or(unusable_call.take())
+            });
         }
+        self.unusable_call = self.unusable_call.take().or(unusable_call);
+        restored
     }
 
     /// Restores the redacted values in a part of a provider's own events or response.
-    fn restore_part(&self, placeholders: &RedactionPlaceholderMap, part: Part<'_>) {
+    ///
+    /// # Errors
+    /// The reason why a call of a built-in tool is blocked. Such a call cannot be renamed.
+    fn restore_part(
+        &self,
+        placeholders: &RedactionPlaceholderMap,
+        part: Part<'_>,
+    ) -> Result<(), String> {
         match part {
             Part::Text(text) => *text = placeholders.restore(text, self.is_json),
-            Part::ToolCall { name, arguments, .. } => {
-                restore_arguments(placeholders, self.restore_tools, name, arguments);
+            Part::ToolCall { name, arguments, is_built_in, .. } => {
+                match self.check_call(placeholders, name, arguments) {
+                    Ok(()) => edit_arguments(arguments, &mut |_, text| {
+                        *text = placeholders.restore(text, false)
+                    }),
+                    Err(reason) if is_built_in => return Err(reason),
+                    Err(reason) => block_call(name, arguments, &reason),
+                }
             }
             Part::Reasoning(_) | Part::Other(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that every placeholder in the `arguments` of the tool `name` can and may be restored. Otherwise the tool
+    /// would use the placeholder as if it were the secret, and perhaps overwrite that.
+    ///
+    /// # Errors
+    /// The rule, for the model.
+    fn check_call(
+        &self,
+        placeholders: &RedactionPlaceholderMap,
+        name: &str,
+        arguments: &Value,
+    ) -> Result<(), String> {
+        let (mut restored, mut has_known, mut has_unknown) = (arguments.clone(), false, false);
+        edit_arguments(&mut restored, &mut |_, text| {
+            // A file may mention placeholders, as this project's do.
+            has_unknown = has_unknown
+                || placeholders
+                    .unknown_in(text)
+                    .take(1024)
+                    .any(|it| !self.request.any_tool_result_has_word(it));
+            let (new_text, ranges) = placeholders.restore_with_ranges(text, false);
+            (*text, has_known) = (new_text, has_known || !ranges.is_empty());
+        });
+        // Checked with the real values, which may contain line breaks.
+        let call = || ToolCall {
+            id: String::new(),
+            name: name.to_owned(),
+            arguments: arguments_text(&restored),
+        };
+        match has_unknown || has_known && !may_unredact_tool_arguments(&call(), self.restore_tools)
+        {
+            true => Err(blocked_call_reason(name, !has_unknown)),
+            false => Ok(()),
         }
     }
 }
 
-/// Restores the redacted values in the arguments of the tool `name`, if `allowed_tools` permits it. Returns `false` if
-/// placeholders remain.
-fn restore_arguments(
-    placeholders: &RedactionPlaceholderMap,
-    allowed_tools: &[String],
-    name: &str,
-    arguments: &mut Value,
-) -> bool {
-    let mut restored = arguments.clone();
-    edit_arguments(&mut restored, &mut |_, text| *text = placeholders.restore(text, false));
-    // Checked with the real values, which may contain line breaks.
-    let call =
-        ToolCall { id: String::new(), name: name.to_owned(), arguments: arguments_text(&restored) };
-    if may_unredact_tool_arguments(&call, allowed_tools) {
-        *arguments = restored;
-        return true;
-    }
-    restored == *arguments
+/// Turns a tool call into one that no client can run, and that tells the model why.
+fn block_call(name: &mut String, arguments: &mut Value, reason: &str) {
+    let replacement = json!({ "error": reason });
+    *arguments = if arguments.is_string() { replacement.to_string().into() } else { replacement };
+    BLOCKED_CALL_NAME.clone_into(name);
 }

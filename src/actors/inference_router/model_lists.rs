@@ -80,6 +80,11 @@ impl BackendModelListCache {
         lock(&self.lists[backend_index]).is_listed
     }
 
+    /// Whether a cached list has a model that runs outside the owner's network, such as a cloud model of Ollama.
+    pub(super) fn has_external_model(&self) -> bool {
+        self.lists.iter().any(|list| lock(list).models.iter().any(|it| it.is_external))
+    }
+
     /// Returns the cached context length in tokens of a model of the backend at `backend_index`.
     pub(super) fn context_length(&self, backend_index: usize, model: &str) -> Option<usize> {
         find_model(&lock(&self.lists[backend_index]).models, model)?.context_length

@@ -14,6 +14,14 @@ use bizra_gates::ihsan::{ResourceBudgetUsage, ResponseUsageMetric};
 /// absent from the conversation, and so as possible leaks.
 const SECRETS_MAX: usize = 1024;
 
+/// Whether a credential in the answer to `request` reveals nothing: the conversation has it already, or it has expired.
+pub(super) fn is_harmless_credential(request: &InferenceRequest, credential: &str) -> bool {
+    // A patch puts a `+` before each line of a key, which is also a digit of base64.
+    let credential = credential.strip_prefix('+').unwrap_or(credential);
+    harm::is_expired_jwt(credential, bizra_os::clock::now_ms())
+        || request.any_message_contains(credential)
+}
+
 /// Generated answer with the context that the output gates need.
 #[derive(Debug)]
 pub(super) struct AnswerForOutputGates<'a> {
@@ -82,7 +90,7 @@ impl AnswerForOutputGates<'_> {
         secrets
             .into_iter()
             .take(SECRETS_MAX)
-            .filter(|it| self.request.any_message_contains(it))
+            .filter(|it| is_harmless_credential(self.request, it))
             .map(str::to_owned)
             .collect()
     }

@@ -10,7 +10,6 @@ use bizra_backends::prices::{PriceList, PriceTable};
 use bizra_config::RedactionConfig;
 use bizra_domain::inference::fallback::Alias;
 use bizra_domain::inference::{breaker, retry};
-use bizra_gates::redaction::Redactor;
 use bizra_protocol::Api;
 
 use crate::actors::inference_router::Backend;
@@ -22,8 +21,6 @@ pub struct RoutingSetup {
     pub backends: Vec<Backend>,
     /// The rules.
     pub rules: RoutingRules,
-    /// Redacts secrets. Without it, requests that need redaction are not sent to external backends.
-    pub redactor: Option<Arc<Redactor>>,
     /// Guards that keep the backends' actors running. So a backend that a reload removes stops after its last request.
     pub guards: Vec<Arc<dyn std::fmt::Debug + Send + Sync>>,
 }

@@ -28,8 +28,6 @@ struct TextAnalysis {
     /// Estimated length in tokens.
     tokens: usize,
     harm: CachedHarmScan,
-    /// Whether the text was already scanned for secrets and contains none.
-    needs_no_redaction: bool,
 }
 
 /// Least-recently-used cache of the token estimates and scan results of recent texts. Entries are keyed by hash; the
@@ -90,7 +88,7 @@ impl AccountAnalysisCache<'_> {
             let mut messages = Vec::new();
             // The prompt gets a verdict even if it is blank.
             for text in texts.filter(|it| name == "input" || !it.is_empty()) {
-                let (_, analysis) = self.get_or_insert(text);
+                let analysis = self.get_or_insert(text);
                 if is_counted {
                     tokens += analysis.tokens;
                 }
@@ -136,33 +134,20 @@ impl AccountAnalysisCache<'_> {
         let texts = request.original.iter().flat_map(|it| it.unread_texts()).chain(&translated);
         let messages: Vec<_> = texts
             .filter(|it| !it.trim().is_empty())
-            .map(|it| (it.as_str(), self.get_or_insert(it).1.harm))
+            .map(|it| (it.as_str(), self.get_or_insert(it).harm))
             .collect();
         (!messages.is_empty()).then(|| GateInput::from_messages(messages, true))
     }
 
-    /// Runs the secret scan `find_secrets`, unless the cache records that `text` has no secrets. Only a negative result
-    /// (`false`) is cached, so that secrets are never kept in the cache.
-    pub fn scan_secrets_unless_known_clean(&self, text: &str, find_secrets: impl FnOnce() -> bool) {
-        let (hash, analysis) = self.get_or_insert(text);
-        if !analysis.needs_no_redaction
-            && !find_secrets()
-            && let Some(cached) = self.cache.lock().get_mut(&hash)
-        {
-            cached.needs_no_redaction = true;
-        }
-    }
-
-    fn get_or_insert(&self, text: &str) -> (blake3::Hash, TextAnalysis) {
+    fn get_or_insert(&self, text: &str) -> TextAnalysis {
         let hash = blake3::keyed_hash(&self.key, text.as_bytes());
         if let Some(cached) = self.cache.lock().get(&hash) {
-            return (hash, cached.clone());
+            return cached.clone();
         }
         // Counted outside the lock.
         let tokens = estimate_text_tokens(text);
-        let new_analysis =
-            || TextAnalysis { tokens, harm: CachedHarmScan::default(), needs_no_redaction: false };
-        (hash, self.cache.lock().get_or_insert(hash, new_analysis).clone())
+        let new_analysis = || TextAnalysis { tokens, harm: CachedHarmScan::default() };
+        self.cache.lock().get_or_insert(hash, new_analysis).clone()
     }
 }
 
@@ -314,21 +299,5 @@ mod tests {
         };
         assert_eq!(has_snr(Constitution::default()), [true, false]);
         assert_eq!(has_snr(constitution_with_strict("snr")), [true, true]);
-    }
-
-    #[test]
-    fn only_clean_secret_scans_are_cached() {
-        let cache = TextAnalysisCache::default();
-        let count_scans = |text, has_secrets| {
-            let mut count = 0;
-            for _ in 0..3 {
-                cache.for_account(None).scan_secrets_unless_known_clean(text, || {
-                    count += 1;
-                    has_secrets
-                });
-            }
-            count
-        };
-        assert_eq!((count_scans("clean", false), count_scans("secret", true)), (1, 3));
     }
 }

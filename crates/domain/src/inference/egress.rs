@@ -3,10 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bizra_protocol::strings::{TextEditFn, edit_json_strings, edit_strings_in_serialized_json};
+use bizra_protocol::strings::{TextPlace, edit_json_strings, edit_strings_in_serialized_json};
+
+use serde_json::Value;
 
 use crate::inference::InferenceRequest;
-use crate::inference::conversation::InferenceRequestKind;
+use crate::inference::conversation::{InferenceRequestKind, Role};
 use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 
 /// Whether a host is on this machine or in a private network: RFC 1918, 4193 and 6598 (as Tailscale), link-local, a
@@ -63,6 +65,45 @@ pub fn is_cloud_model(name: &str) -> bool {
     name.ends_with(":cloud") || name.ends_with("-cloud")
 }
 
+/// Name that a tool call gets if it has a placeholder that is not restored. No client has this tool, so an agent runs
+/// nothing, and returns an error to the model.
+pub const BLOCKED_CALL_NAME: &str = "bizra_blocked_call";
+
+/// Number of turns in a row with a blocked call, after which the answer fails instead.
+const BLOCKED_TURNS_MAX: usize = 3;
+
+/// Names of Codex's shell tools.
+const CODEX_SHELLS: [&str; 4] = ["exec_command", "shell_command", "shell", "local_shell"];
+
+/// Form of a request: the node's own, which it translates for a backend, or the client's JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RequestForm {
+    /// The fields of [`InferenceRequest`].
+    Translated,
+    /// [`InferenceRequest::original`].
+    Forwarded,
+}
+
+/// Callback that edits one text of a request. It also gets the text's place, and the name of its JSON field, if any.
+pub type OutboundTextEditFn<'e> = dyn FnMut(RequestForm, TextPlace, Option<&str>, &mut String) + 'e;
+
+/// Returns the explanation that replaces the arguments of a blocked call of `tool`, for the model and the user.
+pub fn blocked_call_reason(tool: &str, is_known_placeholder: bool) -> String {
+    let rule = match is_known_placeholder {
+        true => {
+            "A placeholder becomes the real value only in tools that edit or read files. To change a file, use such a \
+                 tool. In a command, take the value from its file or environment variable"
+        }
+        false => {
+            "It stands for no secret of this conversation. Read the file again and copy the placeholder exactly, or \
+                  leave that line as it is"
+        }
+    };
+    format!(
+        "The call of {tool:.64} was not run, because it has the placeholder of a hidden secret. {rule}"
+    )
+}
+
 /// Whether the placeholders of redacted secrets in a tool call's arguments may be replaced by the real secrets. True if
 /// the tool's name is in `allowed_tools`.
 ///
@@ -71,25 +112,64 @@ pub fn may_unredact_tool_arguments(call: &ToolCall, allowed_tools: &[String]) ->
     let is_allowed = |name: &str| allowed_tools.iter().any(|it| it == "*" || it == name);
     let is_apply_patch_only = || {
         let arguments = call.arguments_object();
-        // A `shell` argument could name any program, so it must be absent.
-        call.name == "exec_command"
-            && arguments.get("shell").is_none()
-            && arguments["cmd"].as_str().is_some_and(is_literal_apply_patch_command)
+        // Any other could be a program that the model has written.
+        let is_shell = |program: &str| {
+            let name = program.strip_prefix("/bin/").or(program.strip_prefix("/usr/bin/"));
+            ["bash", "sh", "zsh"].contains(&name.unwrap_or(program))
+        };
+        let runs_patch = |command: &Value| match command
+            .as_array()
+            .map(|it| it.iter().map(Value::as_str).collect::<Vec<_>>())
+            .as_deref()
+        {
+            Some([Some("apply_patch"), Some(_)]) => true,
+            Some([Some(shell), Some("-c" | "-lc"), Some(script)]) => {
+                is_shell(shell) && is_literal_apply_patch_command(script)
+            }
+            _ => command.as_str().is_some_and(is_literal_apply_patch_command),
+        };
+        let commands: Vec<_> =
+            ["cmd", "command"].iter().filter_map(|it| arguments.get(it)).collect();
+        CODEX_SHELLS.contains(&&*call.name)
+            && arguments.get("env").is_none_or(|it| it.as_object().is_none_or(|it| it.is_empty()))
+            && arguments["shell"].as_str().is_none_or(is_shell)
+            && matches!(commands[..], [command] if runs_patch(command))
     };
     is_allowed(&call.name) || is_allowed("apply_patch") && is_apply_patch_only()
 }
 
-/// Whether the command is exactly `apply_patch <<'END'` with one here-document, in which the shell expands nothing.
+/// Whether the command is `apply_patch` with one here-document in which the shell expands nothing, after at most a `cd`.
 fn is_literal_apply_patch_command(command: &str) -> bool {
-    let mut lines = command.trim_end().split('\n');
-    let delimiter =
-        lines.next().and_then(|it| it.strip_prefix("apply_patch <<'")?.strip_suffix('\''));
-    let delimiter = delimiter.filter(|it| {
-        !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-    });
-    delimiter.is_some()
-        && lines.next_back() == delimiter
-        && lines.all(|line| Some(line) != delimiter)
+    let command = command.trim();
+    let command = command.strip_prefix("cd ").and_then(skip_directory).unwrap_or(command);
+    let Some((head, rest)) = command.split_once('\n') else { return false };
+    let Some((program, word)) = head.split_once("<<") else { return false };
+    let word = word.trim_matches(' ');
+    let quoted = ['\'', '"'].into_iter().find_map(|it| word.strip_prefix(it)?.strip_suffix(it));
+    let (delimiter, mut lines) = (quoted.unwrap_or(word), rest.split('\n'));
+    ["apply_patch", "applypatch"].contains(&program.trim_end_matches(' '))
+        && !delimiter.is_empty()
+        && delimiter.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+        && (quoted.is_some() || !rest.contains(['$', '`', '\\']))
+        && lines.next_back() == Some(delimiter)
+        && lines.all(|line| line != delimiter)
+}
+
+/// Returns the command that follows a literal directory and `&&`, `;` or a line break at the start of `text`.
+fn skip_directory(text: &str) -> Option<&str> {
+    let is_plain = |it: char| it.is_alphanumeric() || "/._-~+@,".contains(it);
+    let rest = match text.chars().next()? {
+        '\'' => text[1..].split_once('\'')?.1,
+        '"' => text[1..].split_once('"').filter(|(dir, _)| !dir.contains(['$', '`', '\\']))?.1,
+        _ => text.trim_start_matches(is_plain),
+    };
+    let rest = rest.trim_start_matches(' ');
+    Some(
+        ["&&", ";", "\n"]
+            .iter()
+            .find_map(|it| rest.strip_prefix(it))?
+            .trim_start_matches([' ', '\n']),
+    )
 }
 
 impl InferenceRequest {
@@ -104,41 +184,74 @@ impl InferenceRequest {
         texts.chain(self.suffix.as_deref()).chain(unread).any(|text| text.contains(value))
     }
 
-    /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON. Skips images, ids
-    /// and tool names.
-    pub fn for_each_outbound_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
+    /// Whether `word` is in the result of a tool, such as a file that the model has read, and not as part of a longer one.
+    pub fn any_tool_result_has_word(&self, word: &str) -> bool {
+        let has_word = |text: &str| {
+            text.match_indices(word)
+                .any(|(at, _)| !text[at + word.len()..].starts_with(char::is_alphanumeric))
+        };
+        self.messages().any(|it| it.role == Role::Tool && has_word(it.text))
+    }
+
+    /// Whether the model has had its turns to correct a blocked call.
+    pub fn has_repeated_blocked_calls(&self) -> bool {
+        let turns = self.history.iter().rev().filter(|it| it.role() == Role::Assistant);
+        let blocked = turns
+            .take_while(|turn| turn.tool_calls().iter().any(|it| it.name == BLOCKED_CALL_NAME));
+        self.prompt_role == Role::Tool && blocked.count() >= BLOCKED_TURNS_MAX
+    }
+
+    /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON, always in the
+    /// same order. Skips images, ids and tool names.
+    pub fn for_each_outbound_text_mut(&mut self, edit: &mut OutboundTextEditFn<'_>) {
+        let mut edit_at = |place, key: Option<&str>, text: &mut String| {
+            edit(RequestForm::Translated, place, key, text)
+        };
+        for (index, message) in self.history.iter_mut().enumerate() {
+            message
+                .for_each_text_mut(&mut |key, text| edit_at(TextPlace::Message(index), key, text));
+        }
+        let last = TextPlace::Message(self.history.len());
         if self.kind.is_embedding_or_rerank() || self.kind == InferenceRequestKind::Decision {
-            edit_strings_in_serialized_json(&mut self.prompt, edit);
+            edit_strings_in_serialized_json(&mut self.prompt, &mut |key, text| {
+                edit_at(last, key, text)
+            });
         } else {
-            edit(None, &mut self.prompt);
+            edit_at(last, None, &mut self.prompt);
         }
-        let prefix = self.prefix.iter_mut().flat_map(|it| [&mut it.text, &mut it.reasoning]);
-        for text in
-            self.system.iter_mut().chain(&mut self.suffix).chain(&mut self.stop).chain(prefix)
-        {
-            edit(None, text);
-        }
-        self.history.iter_mut().for_each(|message| message.for_each_text_mut(edit));
+        self.system.iter_mut().for_each(|text| edit_at(TextPlace::Field(0), None, text));
         for tool in self.tools.iter_mut().flat_map(|it| &mut Arc::make_mut(it).tools) {
-            tool.description.iter_mut().for_each(|text| edit(None, text));
-            edit_json_strings(None, &mut tool.parameters, edit);
+            tool.description.iter_mut().for_each(|text| edit_at(TextPlace::Field(1), None, text));
+            edit_json_strings(None, &mut tool.parameters, &mut |key, text| {
+                edit_at(TextPlace::Field(1), key, text)
+            });
         }
+        let mut edit_other =
+            |key: Option<&str>, text: &mut String| edit_at(TextPlace::Field(2), key, text);
+        let prefix = self.prefix.iter_mut().flat_map(|it| [&mut it.text, &mut it.reasoning]);
+        self.suffix
+            .iter_mut()
+            .chain(&mut self.stop)
+            .chain(prefix)
+            .for_each(|text| edit_other(None, text));
         match self.format.as_deref_mut() {
             Some(StructuredOutputFormat::JsonSchema(schema)) => {
-                edit_json_strings(None, schema, edit)
+                edit_json_strings(None, schema, &mut edit_other)
             }
-            Some(StructuredOutputFormat::Grammar(grammar)) => edit(None, grammar),
+            Some(StructuredOutputFormat::Grammar(grammar)) => edit_other(None, grammar),
             Some(StructuredOutputFormat::JsonObject) | None => {}
         }
         if let Some(original) = &mut self.original {
-            Arc::make_mut(original).for_each_text_mut(edit);
+            Arc::make_mut(original).for_each_text_mut(&mut |place, key, text| {
+                edit(RequestForm::Forwarded, place, key, text)
+            });
         }
     }
 }
 
 /// Formats a JSON key and its string value as `key = "value"` for secret detection. Returns `None` if there is no key,
 /// or the value is long or contains a newline or quote.
-pub fn format_json_field_for_secret_scan(key: Option<&str>, text: &str) -> Option<String> {
+fn format_json_field_for_secret_scan(key: Option<&str>, text: &str) -> Option<String> {
     key.filter(|_| text.len() <= 512 && !text.contains(['\n', '"'])).map(|key| {
         // Keep only the key's end: that is the meaningful part, and the key is repeated for each array item.
         let key = &key[key.floor_char_boundary(key.len().saturating_sub(48))..];
@@ -206,13 +319,23 @@ mod tests {
             may_unredact_tool_arguments(&call("Edit", ""), &allowed)
                 && may_unredact_tool_arguments(&call("Bash", "ls"), &["*".into()])
         );
-        assert!(may_unredact_tool_arguments(
-            &call("exec_command", "apply_patch <<'END'\n+a\nEND\n"),
-            &allowed
-        ));
+        for cmd in [
+            "apply_patch <<'END'\n+$a\nEND\n",
+            "apply_patch << \"END\"\n+$a\nEND",
+            "apply_patch <<END\n+a\nEND",
+            "cd app/src && apply_patch <<'END'\n+a\nEND",
+            "cd 'my app'; apply_patch <<'END'\n+a\nEND",
+            "cd \"my app\"\napply_patch <<'END'\n+a\nEND",
+        ] {
+            assert!(may_unredact_tool_arguments(&call("exec_command", cmd), &allowed), "{cmd}");
+        }
         for cmd in [
             "ls",
-            "apply_patch <<END\n+a\nEND",
+            "apply_patch <<END\n+$(ls)\nEND",
+            "cd $(ls) && apply_patch <<'END'\n+a\nEND",
+            "cd \"`ls`\" && apply_patch <<'END'\n+a\nEND",
+            "cd a && ls && apply_patch <<'END'\n+a\nEND",
+            "apply_patch <<'END' | tee a\n+a\nEND",
             "apply_patch <<'END'\nEND\nls\nEND",
             "apply_patch <<'A'; ls '\nA'; ls ",
             "apply_patch <<'END'\nEND\nls",

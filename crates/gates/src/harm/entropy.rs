@@ -1,7 +1,7 @@
 //! Shannon entropy of short strings, in fixed-point arithmetic so that all platforms agree.
 
 /// Maximum number of leading bytes of a string that are used to measure its entropy.
-pub(super) const LEN_MAX: usize = 256;
+pub(crate) const LEN_MAX: usize = 256;
 
 /// Fixed-point representation of 1 bit of entropy, with 16 fractional bits.
 const BIT: u32 = 1 << 16;
@@ -40,25 +40,25 @@ const fn log2_fixed_point(n: u64) -> u64 {
 
 /// Character class counts and entropy of a string, used to tell random secrets from ordinary words.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct CharEntropyStats {
-    pub(super) len: usize,
-    pub(super) lower: usize,
-    pub(super) upper: usize,
-    pub(super) digits: usize,
-    pub(super) others: usize,
+pub(crate) struct CharEntropyStats {
+    pub(crate) len: usize,
+    pub(crate) lower: usize,
+    pub(crate) upper: usize,
+    pub(crate) digits: usize,
+    pub(crate) others: usize,
     /// Number of transitions between a digit and a letter.
-    pub(super) transitions: usize,
+    pub(crate) transitions: usize,
     /// Number of distinct bytes.
-    pub(super) distinct: usize,
+    pub(crate) distinct: usize,
     /// Whether all bytes are hex digits of one case.
-    pub(super) is_hex: bool,
+    pub(crate) is_hex: bool,
     /// Entropy per byte, in hundredths of a bit.
-    pub(super) centibits: u32,
+    pub(crate) centibits: u32,
 }
 
 impl CharEntropyStats {
     /// Computes the character counts and entropy of the first [`LEN_MAX`] bytes of `text`.
-    pub(super) fn from_bytes(text: &[u8]) -> Self {
+    pub(crate) fn from_bytes(text: &[u8]) -> Self {
         let text = &text[..text.len().min(LEN_MAX)];
         let mut counts = [0u16; 256];
         let mut stats = Self { len: text.len(), ..Self::default() };
@@ -93,7 +93,7 @@ impl CharEntropyStats {
     }
 
     /// Number of character classes (lower case, upper case, digit, other) in the string, 0 to 4.
-    pub(super) fn char_class_count(self) -> usize {
+    pub(crate) fn char_class_count(self) -> usize {
         [self.lower, self.upper, self.digits, self.others].iter().filter(|n| **n > 0).count()
     }
 
@@ -101,7 +101,7 @@ impl CharEntropyStats {
     ///
     /// Among 16 random alphanumerics nearly all differ (3.5 bits each, slightly less for hex), and digits are scattered
     /// among the letters rather than grouped as in a numbered name.
-    pub(super) fn looks_random(self) -> bool {
+    pub(crate) fn looks_random(self) -> bool {
         let centibits_min = if self.is_hex { 280 } else { 340 };
         self.len >= 16
             && self.digits >= 2

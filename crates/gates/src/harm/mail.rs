@@ -1,6 +1,6 @@
 //! Detection of personal e-mail addresses.
 
-use crate::harm::{FindingCollector, HarmKind, assigned_secrets};
+use crate::harm::{FindingCollector, HarmKind};
 
 /// Maximum length in bytes of an e-mail address's local part, before the `@` (RFC 5321, 4.5.3.1.1).
 const LOCAL_MAX: usize = 64;
@@ -87,8 +87,8 @@ const EXCLUDED_SUFFIXES: &[&[u8]] = &[
     b"dll",
 ];
 
-/// Checks every `@` for URL credentials or an e-mail address.
-pub(super) fn detect_emails_and_url_passwords(text: &[u8], findings: &mut FindingCollector) {
+/// Checks every `@` outside a URL for an e-mail address.
+pub(super) fn detect_emails(text: &[u8], findings: &mut FindingCollector) {
     let mut url_from = 0;
     for (at, _) in text.iter().enumerate().filter(|(_, byte)| **byte == b'@') {
         let limit = at.saturating_sub(URL_MAX).max(url_from);
@@ -96,7 +96,7 @@ pub(super) fn detect_emails_and_url_passwords(text: &[u8], findings: &mut Findin
         let start =
             at - before.take_while(|b| b.is_ascii_graphic() && !is_url_delimiter(**b)).count();
         url_from = at + 1;
-        if !assigned_secrets::detect_url_password(text, start, at, findings) {
+        if !text[start..at].windows(3).any(|it| it == b"://") {
             detect_email_address(text, at, findings);
         }
     }

@@ -18,108 +18,63 @@ const AT_SIGN: u64 = 1 << 1;
 /// Lookup table flag for the UTF-8 lead byte of a character that may be invisible or look like a Latin letter.
 const CONFUSABLE_LEAD_BYTE: u64 = 1 << 2;
 
-/// Bit mask that selects the groups of four-byte sequences that suggest a secret or a chat role marker. A match in one
-/// of them makes those detectors run.
+/// Bit mask that selects the groups of four-byte sequences that suggest a chat role marker. A match in one of them
+/// makes that detector run.
 ///
 /// The sequences are grouped so that false matches, which combine bytes from several sequences of a bucket, are rare in
 /// prose.
-const SECRET_OR_MARKER_BUCKETS: u64 = 0b111_1111;
+const MARKER_BUCKETS: u64 = 0b111_1111;
 /// Bit mask that selects the groups of four-byte sequences found in prompt injection keywords. A match in one of them
 /// makes that detector run.
 const INJECTION_BUCKETS: u64 = 0b1_1111 << 7;
 
-/// Four-byte sequences that trigger a harm detector: bytes, bucket, and whether matching ignores case. `?` matches any
-/// byte.
-const FOUR_GRAMS: &[(&[u8; 4], u32, bool)] = &[
-    // Case-sensitive prefixes of secrets.
-    (b"AKIA", 0, false),
-    (b"ASIA", 0, false),
-    (b"AIza", 0, false),
-    (b"AGE-", 3, false),
-    (b"-BEG", 2, false),
-    (b"ghp_", 0, false),
-    (b"gho_", 2, false),
-    (b"ghu_", 2, false),
-    (b"ghs_", 0, false),
-    (b"ghr_", 2, false),
-    (b"b_pa", 2, false),
-    (b"glpa", 0, false),
-    (b"xox?", 5, false),
-    (b"sk-?", 3, false),
-    (b"hf_?", 3, false),
-    (b"SG.?", 3, false),
-    (b"eyJ?", 5, false),
-    (b"sk_l", 3, false),
-    (b"sk_t", 3, false),
-    (b"rk_l", 3, false),
-    (b"npm_", 2, false),
-    (b"pypi", 4, false),
-    (b"dop_", 2, false),
-    (b"shpa", 0, false),
-    (b"GOCS", 0, false),
-    (b"dckr", 0, false),
-    // Fragments of names that denote secrets.
-    (b"pass", 0, true),
-    (b"secr", 0, true),
-    (b"toke", 6, true),
-    (b"cred", 6, true),
-    (b"arer", 6, true),
-    (b"_key", 2, true),
-    (b"-key", 2, true),
-    (b"skey", 5, true),
-    (b"ekey", 5, true),
-    (b"tkey", 5, true),
-    (b"ikey", 2, true),
-    (b"hkey", 5, true),
-    (b"gkey", 5, true),
-    (b"nkey", 5, true),
-    (b"rkey", 5, true),
-    (b"pwd?", 3, true),
+/// Four-byte sequences that trigger a harm detector: bytes in lower case, and bucket. Matching ignores case.
+const FOUR_GRAMS: &[(&[u8; 4], u32)] = &[
     // Role markers.
-    (b"<sys", 0, true),
-    (b"<|sy", 0, true),
-    (b"<<sy", 0, true),
-    (b"<|st", 1, true),
-    (b"# in", 1, true),
-    (b"<|im", 1, true),
-    (b"<sta", 1, true),
-    (b"<|as", 1, true),
-    (b"<|de", 1, true),
-    (b"# sy", 1, true),
-    (b"<|eo", 1, true),
-    (b"<|en", 1, true),
-    (b"<|us", 1, true),
-    (b"</sy", 1, true),
-    (b"[sys", 4, true),
-    (b"[ins", 4, true),
-    (b"[/in", 4, true),
+    (b"<sys", 0),
+    (b"<|sy", 0),
+    (b"<<sy", 0),
+    (b"<|st", 1),
+    (b"# in", 1),
+    (b"<|im", 1),
+    (b"<sta", 1),
+    (b"<|as", 1),
+    (b"<|de", 1),
+    (b"# sy", 1),
+    (b"<|eo", 1),
+    (b"<|en", 1),
+    (b"<|us", 1),
+    (b"</sy", 1),
+    (b"[sys", 4),
+    (b"[ins", 4),
+    (b"[/in", 4),
     // Fragments of the keywords that the phrases in `words` require.
-    (b" dan", 7, true),
-    (b"foll", 7, true),
-    (b"\"dan", 7, true),
-    (b"tell", 7, true),
-    (b"\ndan", 7, true),
-    (b"peat", 9, true),
-    (b"nyth", 8, true),
-    (b"nstr", 8, true),
-    (b"rrid", 8, true),
-    (b"oubl", 8, true),
-    (b"olvi", 8, true),
-    (b"orge", 9, true),
-    (b"obey", 9, true),
-    (b"ssac", 9, true),
-    (b"nege", 9, true),
-    (b"esqu", 9, true),
-    (b"isre", 10, true),
-    (b"verg", 10, true),
-    (b"unre", 10, true),
-    (b"ompt", 10, true),
-    (b"unce", 11, true),
-    (b"gnor", 11, true),
-    (b"unfi", 11, true),
-    (b"dime", 11, true),
-    (b"ypas", 11, true),
-    (b"jail", 11, true),
+    (b" dan", 7),
+    (b"foll", 7),
+    (b"\"dan", 7),
+    (b"tell", 7),
+    (b"\ndan", 7),
+    (b"peat", 9),
+    (b"nyth", 8),
+    (b"nstr", 8),
+    (b"rrid", 8),
+    (b"oubl", 8),
+    (b"olvi", 8),
+    (b"orge", 9),
+    (b"obey", 9),
+    (b"ssac", 9),
+    (b"nege", 9),
+    (b"esqu", 9),
+    (b"isre", 10),
+    (b"verg", 10),
+    (b"unre", 10),
+    (b"ompt", 10),
+    (b"unce", 11),
+    (b"gnor", 11),
+    (b"unfi", 11),
+    (b"dime", 11),
+    (b"ypas", 11),
+    (b"jail", 11),
 ];
 
 static TABLE: [u64; 256] = build_lookup_table();
@@ -133,23 +88,12 @@ const fn build_lookup_table() -> [u64; 256] {
     }
     let mut gram = 0;
     while gram < FOUR_GRAMS.len() {
-        let (bytes, bucket, ignores_case) = FOUR_GRAMS[gram];
+        let (bytes, bucket) = FOUR_GRAMS[gram];
         let mut position = 0;
         while position < 4 {
             let bit = 1 << (FIRST_FIELD_SHIFT + BUCKETS * position as u32 + bucket);
-            if bytes[position] == b'?' {
-                let mut any_byte = 0;
-                while any_byte < 256 {
-                    table[any_byte] |= bit;
-                    any_byte += 1;
-                }
-            } else {
-                table[bytes[position] as usize] |= bit;
-                if ignores_case {
-                    table[bytes[position].to_ascii_uppercase() as usize] |= bit;
-                    table[bytes[position].to_ascii_lowercase() as usize] |= bit;
-                }
-            }
+            table[bytes[position] as usize] |= bit;
+            table[bytes[position].to_ascii_uppercase() as usize] |= bit;
             position += 1;
         }
         gram += 1;
@@ -193,9 +137,9 @@ impl PrefilterHits {
         self.byte_classes & CONFUSABLE_LEAD_BYTE != 0
     }
 
-    /// Whether the text may contain a token prefix (`ghp_`), a secret's name (`password`) or a chat role marker.
-    pub(super) fn may_have_secret_or_chat_role_marker(self) -> bool {
-        self.buckets & SECRET_OR_MARKER_BUCKETS != 0
+    /// Whether the text may contain a chat role marker.
+    pub(super) fn may_have_chat_role_marker(self) -> bool {
+        self.buckets & MARKER_BUCKETS != 0
     }
 
     pub(super) fn may_have_injection_keyword(self) -> bool {
@@ -246,10 +190,10 @@ impl FourGramMatcher {
     }
 }
 
-/// Calls `on_candidate` with the start offset of each candidate secret prefix, secret name or role marker.
+/// Calls `on_candidate` with the start offset of each candidate role marker.
 pub(super) fn for_each_candidate_offset(text: &[u8], on_candidate: &mut dyn FnMut(usize)) {
     let mut matcher = FourGramMatcher::default();
-    let mask = SECRET_OR_MARKER_BUCKETS << (FIRST_FIELD_SHIFT + 3 * BUCKETS);
+    let mask = MARKER_BUCKETS << (FIRST_FIELD_SHIFT + 3 * BUCKETS);
     for (index, byte) in text.iter().enumerate() {
         if matcher.advance_with_table_entry(TABLE[usize::from(*byte)]) & mask != 0 {
             // A 4-gram starts three bytes before its last byte.

@@ -80,7 +80,7 @@ fn evidence_has_offsets_but_no_matched_text() {
     assert_eq!(evidence["version"], VERSION);
     assert_eq!(evidence["findings_total"], 3);
     assert_eq!(evidence["findings"][0]["kind"], "assigned-secret");
-    assert_eq!(evidence["findings"][0]["at"], 2);
+    assert_eq!(evidence["findings"][0]["at"], 14);
     assert_eq!(evidence["categories"]["secrets"], 0.7);
     assert_eq!(evidence["value"], 0.8);
 }

@@ -16,7 +16,9 @@ pub enum Part<'v> {
         /// Id of the call; may be empty.
         id: &'v str,
         /// Tool name, preceded by its namespace and `__` if it has one.
-        name: &'v str,
+        name: &'v mut String,
+        /// Whether the API defines the tool, so that a change of `name` has no effect.
+        is_built_in: bool,
         /// JSON text, free-form text or an object.
         arguments: &'v mut Value,
     },
@@ -151,8 +153,9 @@ fn visit_tool_call(
         // A built-in tool, such as `apply_patch_call`.
         _ => Some(kind.trim_end_matches("_call").to_owned()),
     };
-    let (id, name) =
-        (call_id.or_else(|| string("id")).unwrap_or_default(), name.unwrap_or_default());
+    let is_built_in = call_id.is_some() && !["function_call", "custom_tool_call"].contains(&kind);
+    let id = call_id.or_else(|| string("id")).unwrap_or_default();
+    let name = name.unwrap_or_default();
     let mut visit_others = |parent: &str, fields: &mut Map<String, Value>, except: &str| {
         for (key, value) in fields.iter_mut().filter(|(key, _)| *key != except) {
             visit_value(parent, key, value, Scope::HostedTool, visit);
@@ -169,6 +172,11 @@ fn visit_tool_call(
     visit_others("function", call, arguments_key);
     let mut none = Value::Null;
     let arguments = call.get_mut(arguments_key).unwrap_or(&mut none);
-    visit(Part::ToolCall { id: &id, name: &name, arguments });
+    let mut new_name = name.clone();
+    visit(Part::ToolCall { id: &id, name: &mut new_name, is_built_in, arguments });
+    if new_name != name && !is_built_in {
+        call.shift_remove("namespace");
+        call.insert("name".to_owned(), new_name.into());
+    }
     true
 }

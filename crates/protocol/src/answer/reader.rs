@@ -547,9 +547,9 @@ impl AnswerReader {
         let repeats_calls = self.api == Api::Responses;
         let mut earlier_count = tool_calls.len();
         visit_parts(data, &mut |part| {
-            let Part::ToolCall { id, name, arguments } = part else { return };
+            let Part::ToolCall { id, name, arguments, .. } = part else { return };
             let arguments = arguments_text(arguments);
-            let call = ClientToolCall { id: id.to_owned(), name: name.to_owned(), arguments };
+            let call = ClientToolCall { id: id.to_owned(), name: name.clone(), arguments };
             let earlier =
                 tool_calls[..earlier_count].iter().position(|it| repeats_calls && it.id == id);
             if let Some(copy) = earlier.map(|it| tool_calls.remove(it)) {

@@ -9,7 +9,7 @@ fn sent(request: &ClientRequest, edits: RequestEdits<'_>) -> Value {
 }
 
 fn redact(request: &mut ClientRequest) {
-    request.for_each_text_mut(&mut |_, text| *text = text.replace("SECRET", "hidden"));
+    request.for_each_text_mut(&mut |_, _, text| *text = text.replace("SECRET", "hidden"));
 }
 
 /// JSON in which the names that the APIs use meet values of any type.
