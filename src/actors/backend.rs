@@ -183,12 +183,11 @@ impl BackendAnswer {
         let top = request.logprobs.map_or(0, |options| options.top as usize);
         logprobs.iter_mut().for_each(|token| token.top.truncate(top));
         // Some gateways report zeros instead of no usage.
-        let is_unreported = request.is_outbound
-            && prompt_tokens == Some(0)
-            && completion_tokens == Some(0)
-            && !self.text.is_empty();
-        let (prompt_tokens, completion_tokens) =
-            if is_unreported { (None, None) } else { (prompt_tokens, completion_tokens) };
+        let prompt_tokens = prompt_tokens.filter(|it| *it > 0 || !request.is_outbound);
+        let has_output =
+            !self.text.is_empty() || !self.reasoning.is_empty() || !tool_calls.is_empty();
+        let completion_tokens =
+            completion_tokens.filter(|it| *it > 0 || !request.is_outbound || !has_output);
         GenerationResult {
             is_estimated: prompt_tokens.is_none() || completion_tokens.is_none(),
             prompt_tokens: prompt_tokens

@@ -137,6 +137,10 @@ impl Actor for ConfigActor {
                 context.spawn_uncancellable(async move {
                     let change = async {
                         let mut node = actor.node.lock().await;
+                        // Otherwise the new file would have only this provider.
+                        if actor.file()?.source.path().is_ok_and(|it| !it.exists()) {
+                            actor.reload(&mut *node).await?;
+                        }
                         let outcome =
                             providers::put(&actor.file()?.source, &name, *settings).await?;
                         actor.reload_saved(&mut *node).await.map(|_| outcome)

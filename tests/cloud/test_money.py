@@ -111,9 +111,12 @@ def test_every_field_of_a_prompt_counts_and_zero_usage_is_not_free(node, provide
         {"response_format": {"type": "json_schema", "json_schema": {"name": "a", "schema": schema}}},
         {"tools": [{"type": "custom", "custom": {"name": "a", "description": text}}]},
         {"x_unknown": text},
+        {"functions": [{"name": "a", "description": "Hello."}] * 1000},
     ):
         assert node.chat("m", key=key, max_tokens=10, **fields)[0] == 429, list(fields)
-    cloud.usage = {"prompt_tokens": 0, "completion_tokens": 0}
+    # A text that the node has read in another form counts once.
+    assert node.chat("m", [{"type": "text", "text": "word " * 300}] * 2, key=key, max_tokens=10)[0] == 200
+    cloud.usage = {"prompt_tokens": 0}
     assert node.chat("m", text)[1]["bizra"]["cost"]["nanousd"] > 40 * CENT
 
 

@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use bizra_domain::gossip::roster::is_peer_id_or_node_id;
 use bizra_domain::inference::fallback::CHAIN_MODELS_MAX;
 use bizra_domain::inference::request::REPEAT_PENALTY_RANGE;
+use bizra_domain::inference::route::is_same_model;
 use ipnet::IpNet;
 
 use super::{Config, McpServerConfig, ModelServerConfig, ModelSettings};
@@ -248,7 +249,11 @@ fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> 
         }
         // It would be passed over as unknown, and the next model would get the prompts.
         let is_alias = |model: &&String| {
-            inference.aliases.get(*model).is_some_and(|it| !it.models.contains(model))
+            let mut others = inference.aliases.iter();
+            others.any(|(name, other)| {
+                is_same_model(name, model)
+                    && !other.models.iter().any(|it| is_same_model(it, model))
+            })
         };
         if let Some(model) = alias.models.iter().find(is_alias).filter(|_| alias.models.len() > 1) {
             let reason = format!(

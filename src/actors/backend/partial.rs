@@ -214,7 +214,8 @@ impl<'r> PartialAnswer<'r> {
             Err(_) => return self.finish_at_deadline().await,
         };
         self.send_model_info_chunk().await?;
-        let (mut last_text, mut repeats, mut last_progress_at) = (String::new(), 0, Instant::now());
+        let (mut last_text, mut repeats, mut last_progress_at) =
+            (String::new(), 0, None::<Instant>);
         let mut expiry = pin!(sleep_until(deadline.instant()));
         loop {
             let event = tokio::select! {
@@ -264,9 +265,9 @@ impl<'r> PartialAnswer<'r> {
             };
             match chunk {
                 Some(chunk) => self.send_or_buffer_chunk(chunk).await?,
-                None if last_progress_at.elapsed() < PROGRESS_INTERVAL => {}
+                None if last_progress_at.is_some_and(|it| it.elapsed() < PROGRESS_INTERVAL) => {}
                 None => {
-                    last_progress_at = Instant::now();
+                    last_progress_at = Some(Instant::now());
                     self.send_chunk_to_caller(self.build_started_chunk(model)).await?;
                 }
             }

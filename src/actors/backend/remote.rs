@@ -306,7 +306,9 @@ impl RemoteBackend {
                     let (url, models) = (self.masked_url(), models.len());
                     info!(actor = self.name(), url, models, "model server found");
                 }
-                self.persist_models(&previous.models, &models).await;
+                // Also when the server is found, since its name or its URL may have changed.
+                let is_known = previous.reachability == ServerReachability::Reachable;
+                self.persist_models(if is_known { &previous.models } else { &[] }, &models).await;
                 HealthProbeResult {
                     models: models.into(),
                     last_seen_ms: clock::now_unsigned_ms(),

@@ -90,7 +90,6 @@ impl<'r> ProviderBill<'r> {
                     + (files * FILE_TOKENS).max(files.min(1) * UNLIMITED_TOKENS),
                 ..expected
             };
-            most.input_tokens = most.input_tokens.max(expected.input_tokens);
             if request.original.as_ref().is_some_and(|it| it.has_hosted_tools()) {
                 most.input_tokens += UNLIMITED_TOKENS;
                 most.details.web_searches = HOSTED_SEARCHES;

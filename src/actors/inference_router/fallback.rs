@@ -30,8 +30,8 @@ use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::GenerationProgress;
 
-/// Maximum number of conversations whose model is remembered.
-const CONVERSATIONS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+/// Maximum number of answers whose model is remembered.
+const CONVERSATIONS_MAX: NonZeroUsize = NonZeroUsize::new(32_768).unwrap();
 
 /// Idle time after which a conversation starts at the first model again. No provider keeps a prompt cache longer by
 /// default.
@@ -60,30 +60,29 @@ impl ConversationModels {
         self.models.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the key of a conversation at an answer with this text and these tool calls. Many conversations have the
-    /// same opening. Only letters and digits count, since clients trim text and rewrite ids.
-    fn key_after(&self, conversation_key: u64, text: &str, calls: &[ToolCall]) -> u64 {
-        let end =
-            calls.last().map_or(text, |it| &it.id).chars().rev().filter(|it| it.is_alphanumeric());
-        self.hasher.hash_one((conversation_key, end.take(64).collect::<String>()))
+    /// Returns the keys of a conversation at an answer with this text and these tool calls, since many conversations
+    /// have the same opening. Some clients drop the id of a call and others edit its arguments, so each gives a key.
+    fn keys_after(&self, conversation_key: u64, text: &str, calls: &[ToolCall]) -> Vec<u64> {
+        let marks = calls.last().map_or(vec![text], |it| vec![&it.id, &it.arguments]);
+        // Clients also trim text and rewrite ids.
+        let letters =
+            |mark: &str| mark.chars().filter(|it| it.is_alphanumeric()).collect::<String>();
+        marks.into_iter().map(|it| self.hasher.hash_one((conversation_key, letters(it)))).collect()
     }
 
-    /// Returns the key of a conversation at the last answer in `request`.
-    fn key_of(&self, conversation_key: u64, request: &InferenceRequest) -> u64 {
+    /// Returns the keys of a conversation at the last answer in `request`.
+    fn keys_of(&self, conversation_key: u64, request: &InferenceRequest) -> Vec<u64> {
         match request.history.iter().rfind(|it| it.role() == Role::Assistant) {
-            Some(answer) => self.key_after(conversation_key, answer.text(), answer.tool_calls()),
-            None => conversation_key,
+            Some(answer) => self.keys_after(conversation_key, answer.text(), answer.tool_calls()),
+            None => vec![conversation_key],
         }
     }
 
     fn get(&self, key: u64) -> Option<LastTurn> {
         let mut models = self.lock();
         let (turn, at) = models.get(&key)?;
-        let applies = match turn.broke_off {
-            true => at.elapsed() < RETRY_WINDOW,
-            false => at.elapsed() < CONVERSATION_IDLE_MAX,
-        };
-        applies.then(|| turn.clone())
+        let lifetime = if turn.broke_off { RETRY_WINDOW } else { CONVERSATION_IDLE_MAX };
+        (at.elapsed() < lifetime).then(|| turn.clone())
     }
 }
 
@@ -267,8 +266,9 @@ impl RouterService {
                 return Err(InferenceError::Unsupported { field: "model", reason });
             }
             models_in_order.clone_from(&alias.models);
-            let last_turn =
-                conversation_key.and_then(|key| models.get(models.key_of(key, request)));
+            let last_turn = conversation_key.and_then(|key| {
+                models.keys_of(key, request).into_iter().find_map(|it| models.get(it))
+            });
             chain = FallbackChain::new(alias, last_turn.as_ref());
         }
         let mut route = RequestRoute {
@@ -451,14 +451,16 @@ impl RouterService {
             return;
         };
         let models = &self.conversation_models;
-        let mut key = models.key_of(conversation, request);
+        let mut keys = models.keys_of(conversation, request);
         if let Some(answer) = answer {
-            if models.get(key).is_some_and(|it| it.broke_off) {
-                models.lock().pop(&key);
+            for key in keys.iter().filter(|it| models.get(**it).is_some_and(|it| it.broke_off)) {
+                models.lock().pop(key);
             }
-            key = models.key_after(conversation, &answer.text, &answer.tool_calls);
+            keys = models.keys_after(conversation, &answer.text, &answer.tool_calls);
         }
-        let turn = LastTurn { model: model.to_owned(), broke_off: answer.is_none() };
-        models.lock().put(key, (turn, Instant::now()));
+        for key in keys {
+            let turn = LastTurn { model: model.to_owned(), broke_off: answer.is_none() };
+            models.lock().put(key, (turn, Instant::now()));
+        }
     }
 }

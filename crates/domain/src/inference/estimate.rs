@@ -122,36 +122,33 @@ pub(crate) fn estimate_text_tokens(text: &str) -> usize {
 /// Estimates the input tokens that a provider charges for and [`estimate_prompt_tokens`] leaves out: an output schema,
 /// and the fields that the node does not read.
 pub fn estimate_other_input_tokens(request: &InferenceRequest) -> usize {
+    input_bytes(request).1 / 3
+}
+
+/// Returns the bytes of the messages and tools of a request, and those of its other texts.
+fn input_bytes(request: &InferenceRequest) -> (usize, usize) {
+    let texts = request.messages().map(|it| it.text.len() + it.reasoning.len());
+    let calls =
+        request.messages().flat_map(|message| message.tool_calls).map(|call| call.arguments.len());
+    let tools = request.tools.iter().map(|tools| tools.tool_definitions_text().len());
+    let read: usize = texts.chain(calls).chain(tools).sum();
     let schema = match request.format.as_deref() {
-        Some(StructuredOutputFormat::JsonSchema(schema)) => {
-            estimate_text_tokens(&schema.to_string())
-        }
+        Some(StructuredOutputFormat::JsonSchema(schema)) => schema.to_string().len(),
         _ => 0,
     };
-    let unread =
-        request.original.iter().flat_map(|it| it.unread_texts()).map(|it| estimate_text_tokens(it));
-    // The unread texts of a forwarded request include its tools, its schema and its extra fields.
-    let tools =
-        request.tools.as_ref().map_or(0, |it| estimate_text_tokens(&it.tool_definitions_text()));
-    unread
-        .sum::<usize>()
-        .saturating_sub(tools)
-        .max(schema + estimate_text_tokens(&request.extra.text()))
+    let forwarded = request.original.as_ref().map_or(0, |it| it.text_bytes().saturating_sub(read));
+    (read, forwarded.max(schema + request.extra.text().len()))
 }
 
 /// Returns an upper bound on a request's prompt tokens. Counts one token per byte of text, and adds twice the normal
 /// estimate as a margin for the chat template.
 pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
-    let texts = request.messages().map(|it| it.text.len() + it.reasoning.len());
-    let calls =
-        request.messages().flat_map(|message| message.tool_calls).map(|call| call.arguments.len());
-    let tools = request.tools.iter().map(|tools| tools.tool_definitions_text().len());
+    let (read, other) = input_bytes(request);
+    let attachments = request.original.iter().flat_map(|it| &it.attachments).map(|it| it.1.len());
     2 * estimate_prompt_tokens(request)
-        + texts
-            .chain(calls)
-            .chain(tools)
-            .chain(request.original.iter().flat_map(|it| it.unread_texts()).map(String::len))
-            .chain([request.extra.text().len()])
+        + read
+        + other
+        + attachments
             .chain(request.history.iter().filter_map(|it| Some(it.reasoning_state()?.size())))
             .chain(request.suffix.as_ref().map(String::len))
             .chain(request.prefix.as_ref().map(|it| it.len()))
