@@ -288,7 +288,10 @@ pub(crate) fn is_reference(value: &[u8]) -> bool {
         contains_any_word(value, &[b"${", b"$(", b"{{", b"#{", b"<%", b"<?", b"{$", b"$env:"]);
     match value {
         _ if contains_any_word(value, &[b"://", b"BZR_"]) => true,
-        _ if (is_template || contains_any_word(value, &[b"...", b"***"]))
+        _ if (is_template
+            || contains_any_word(value, &[b"..."])
+            || value.starts_with(b"***")
+            || value.ends_with(b"***"))
             && !has_random_case(value) =>
         {
             true

@@ -245,14 +245,14 @@ impl SecretRuleSet {
                     .take_while(|it| !it.is_ascii_whitespace() && **it != b'"');
                 self.collect_rule_matches(
                     rule,
-                    &text[..end + rest.count()],
-                    cluster[0].1.saturating_sub(LOOKBEHIND_BYTES),
+                    text,
+                    cluster[0].1.saturating_sub(LOOKBEHIND_BYTES)..end + rest.count(),
                     &mut matches,
                 );
             }
         }
         for index in self.unconditional_rules.iter().filter(|it| is_wanted(it)) {
-            self.collect_rule_matches(&self.rules[*index], text, 0, &mut matches);
+            self.collect_rule_matches(&self.rules[*index], text, 0..text.len(), &mut matches);
         }
         let (mut examined_end, mut table_end) = (0, 0);
         for offset in label_offsets {
@@ -285,15 +285,19 @@ impl SecretRuleSet {
         matches
     }
 
+    /// Runs the regex of `rule` on the `window` of `text`. Its check may read on, as to the end of a PEM block.
     fn collect_rule_matches(
         &self,
         rule: &SecretRule,
         text: &[u8],
-        mut offset: usize,
+        window: Range<usize>,
         matches: &mut Vec<RuleMatch>,
     ) {
         let Ok(regex) = rule.regex() else { return };
-        while let Some(groups) = regex.captures_at(text, offset) {
+        let mut offset = window.start;
+        while offset <= window.end
+            && let Some(groups) = regex.captures_at(&text[..window.end], offset)
+        {
             let full_match = groups.get_match();
             let first_group = || groups.iter().skip(1).flatten().find(|it| !it.is_empty());
             let secret = rule
@@ -321,9 +325,6 @@ impl SecretRuleSet {
                 offset = offset.max(range.end);
                 let is_pem = matches!(rule.check, Check::Pem | Check::PemBody);
                 matches.push(RuleMatch { range, kind: rule.kind(), weight, is_pem });
-            }
-            if offset > text.len() {
-                break;
             }
         }
     }

@@ -239,18 +239,19 @@ impl PrivateLine<'_> {
         let bytes = value.as_bytes();
         let is_variable = value.starts_with("${")
             || value.starts_with('$') && !value.contains(char::is_lowercase);
+        let last_word =
+            segments(name).filter(|it| it[0].is_ascii_alphabetic()).last().unwrap_or_default();
         let is_secret = match Label::of(name) {
             _ if value.len() < 4 || is_among(bytes, "true false null") || is_variable => false,
             _ if is_example_credential(bytes) && !is_generated(bytes) => false,
             Some(Label::Password) => true,
+            None if is_among(last_word, "pin") => true,
             label => label == Some(Label::Secret) && !is_reference(bytes),
         };
         if is_secret {
             self.add_secret(range.clone());
             return self.add_tokens(&self.text[range.end..], false);
         }
-        let last_word =
-            segments(name).filter(|it| it[0].is_ascii_alphabetic()).last().unwrap_or_default();
         let word_count = value.split(' ').count();
         if is_among(last_word, ORDINARY_SETTINGS) && word_count <= 4 && Label::of(name).is_none() {
             return self.add_tokens(&self.text[range.start..], true);
@@ -371,7 +372,7 @@ impl PrivateLine<'_> {
                     true => tokens.extend(
                         field
                             .split(|it| *it == b'/')
-                            .filter(|it| it.len() >= 16 && has_random_case(it)),
+                            .filter(|it| it.len() >= 16 && is_generated(it) && !is_camel_case(it)),
                     ),
                     false => _ = tokens.insert(field),
                 }

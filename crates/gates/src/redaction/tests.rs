@@ -113,6 +113,11 @@ fn every_part_of_a_pem_key_is_redacted_and_a_certificate_is_not() {
         assert_eq!(redacted(&render(&certificate)), render(&certificate));
     }
     assert_eq!(redacted(&key.replace('\n', " ")), redacted(&key).replace('\n', " "));
+    let long = key.replace("Tq8w", &format!("{0}{0} ", RANDOM.to_lowercase()).repeat(30));
+    assert!(
+        !redacted(&long.replace('\n', " ")).contains(&RANDOM.to_lowercase()[..8])
+            && !redacted(&long).contains("Lm3vsk7")
+    );
     let lines: Vec<_> = key.lines().collect();
     for (part, count) in [(0..5, 3), (0..2, 1), (1..3, 2), (2..5, 2), (3..5, 1)] {
         let sent = redacted(&numbered(&lines[part].join("\n")));
@@ -184,6 +189,8 @@ fn a_private_secret_is_found_whatever_syntax_it_stood_in() {
         ("REDIS_ARGS=-a {}", RANDOM),
         ("WEBHOOK_PATH=/hooks/{}", RANDOM),
         ("X={}", "MAPLE7RIVER!29"),
+        ("X={}", "Maple7River***29"),
+        ("HOOK=/hooks/{}", "BzaQyylWPH5n6RNuyug1S4JS"),
         ("X={}", "9f86d081884c7d659a2feaa0c55ad015.3bf4f1b2b0b822cd"),
         ("machine a.io\npassword {}", "mapleriverotter"),
         ("Plans\n{}\n", "from March the salary of Dana rises to 184,000 dollars"),
