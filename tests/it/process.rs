@@ -214,8 +214,19 @@ async fn a_sender_with_a_full_window_is_refused_and_others_are_not() {
     process.child.kill().await.unwrap();
     let key = |hex: &Value| bizra_proof::bytes::from_hex(hex.as_str().unwrap()).unwrap();
     let public_key: [u8; 32] = key(&status["public_key"]);
-    let store = bizra_store::Store::open(dir.path(), 0).unwrap();
-    let store = std::sync::Arc::new(store);
+    // A child that the node was just starting shares its lock on the file until it runs its own program.
+    let open = async {
+        loop {
+            match bizra_store::Store::open(dir.path(), 0) {
+                Err(error) if error.to_string().contains("already open") => {
+                    tokio::time::sleep(Duration::from_millis(10)).await
+                }
+                store => break store.unwrap(),
+            }
+        }
+    };
+    let store =
+        std::sync::Arc::new(tokio::time::timeout(Duration::from_secs(30), open).await.unwrap());
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..10_000_u32 {
         let mut id = [0; 16];
