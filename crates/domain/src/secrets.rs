@@ -17,6 +17,7 @@ use bizra_gates::redaction::{
 };
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
+use siphasher::sip128::SipHasher13;
 
 pub use self::outbound::Redaction;
 use self::outbound::TextScan;
@@ -57,7 +58,7 @@ pub struct SourceName {
 /// A private file or variable, as the node stores it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SecretSource {
-    /// Its machine and name.
+    /// Machine and name of the source.
     pub id: SourceName,
     /// Number of lines that have something to protect.
     pub lines: usize,
@@ -114,7 +115,7 @@ pub struct AccountSecrets {
     /// The account's cache salt, on which its keys and placeholders depend.
     scope: String,
     key: FingerprintKey,
-    text_key: [u8; 32],
+    text_hasher: SipHasher13,
     sources: BTreeMap<SourceName, SecretSource>,
     /// The sources that differ from their rows.
     unsaved: BTreeSet<SourceName>,
@@ -129,7 +130,12 @@ pub struct AccountSecrets {
     next_sequence: u64,
     /// Sum of the lengths in `requests`.
     sent_count: usize,
-    scans: LruCache<blake3::Hash, Arc<TextScan>>,
+    scans: LruCache<u128, Arc<TextScan>>,
+}
+
+fn text_hasher(redactor: &Redactor, scope: &str) -> SipHasher13 {
+    let key = redactor.derive_key("texts", scope);
+    SipHasher13::new_with_key(&std::array::from_fn(|it| key[it]))
 }
 
 impl AccountSecrets {
@@ -137,7 +143,7 @@ impl AccountSecrets {
     pub fn new(redactor: Arc<Redactor>, scope: &str, rows: Vec<SecretRow>) -> Self {
         let key = redactor.fingerprint_key(scope);
         let mut account = Self {
-            text_key: redactor.derive_key("texts", scope),
+            text_hasher: text_hasher(&redactor, scope),
             redactor,
             scope: scope.to_owned(),
             key,
@@ -167,7 +173,7 @@ impl AccountSecrets {
     /// Whether the fingerprints were made with the key of `redactor`, which is new if its file was lost.
     pub fn has_key_of(&self, redactor: &Arc<Redactor>) -> bool {
         Arc::ptr_eq(&self.redactor, redactor)
-            || self.text_key == redactor.derive_key("texts", &self.scope)
+            || self.text_hasher.key() == text_hasher(redactor, &self.scope).key()
     }
 
     /// Applies the rules of a reloaded configuration. `redactor` must have the same key.

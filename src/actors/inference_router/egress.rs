@@ -223,7 +223,8 @@ impl EgressRedactionState<'_> {
     ) -> BackendOutcome {
         let mut outcome = match (self.placeholders.as_ref().filter(|it| !it.is_empty()), chunks) {
             (Some(placeholders), Some(chunks)) => {
-                let (sender, redacted) = mpsc::channel(1);
+                // As deep as the next, or chunks that arrive together would reach the client in separate writes.
+                let (sender, redacted) = mpsc::channel(chunks.max_capacity());
                 let (outcome, remainder) = tokio::join!(
                     generate(Some(sender)),
                     self.unredact_stream(placeholders, redacted, &chunks)

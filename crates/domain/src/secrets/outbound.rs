@@ -1,6 +1,7 @@
 //! Redaction of a request with an account's secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use bizra_gates::redaction::{
     FINGERPRINT_BYTES_MIN, Fingerprint, Match, RedactionError, RedactionPlaceholderMap, SecretKind,
 };
 use bizra_protocol::strings::TextPlace;
+use siphasher::sip128::Hasher128;
 
 use super::{AccountSecrets, SourceName};
 use crate::inference::InferenceRequest;
@@ -52,7 +54,7 @@ type Unit = (RequestForm, TextPlace);
 /// The texts of a request, in the order of its visitor.
 #[derive(Default)]
 struct ScannedRequest {
-    texts: Vec<(blake3::Hash, Arc<TextScan>)>,
+    texts: Vec<(u128, Arc<TextScan>)>,
     /// Keyed hash of the texts of each unit.
     units: BTreeMap<Unit, u64>,
 }
@@ -60,10 +62,6 @@ struct ScannedRequest {
 /// Appends a keyed hash to a chain of them.
 fn chain(previous: u64, next: u64) -> u64 {
     (previous ^ next).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
-}
-
-fn truncate(hash: blake3::Hash) -> u64 {
-    u64::from_le_bytes(std::array::from_fn(|it| hash.as_bytes()[it]))
 }
 
 /// The bytes that matches cover, as disjoint ranges in order.
@@ -106,8 +104,8 @@ impl AccountSecrets {
         now_ms: i64,
     ) -> Result<Redaction, RedactionError> {
         let mut scanned = self.scan_request(request, now_ms);
-        let seed = self.hash_text(Some("\0"), destination);
-        let mut keys = scanned.unit_keys(truncate(seed));
+        let seed = self.hash_text(Some("\0"), destination) as u64;
+        let mut keys = scanned.unit_keys(seed);
         let is_repetition = self.is_outdated_repetition(&keys);
         let mut unreadable_files = 0;
         let mut new_keys = BTreeSet::new();
@@ -119,7 +117,7 @@ impl AccountSecrets {
             let mut inlined = BTreeSet::new();
             for (_, text) in &original.attachments {
                 let (hash, scan) = self.scan_text(None, text, &mut Vec::new());
-                let key = chain(first_message, truncate(hash));
+                let key = chain(first_message, hash as u64);
                 let generation = self.sent.get(&key).filter(|_| !is_repetition).map(|it| it.0);
                 new_keys.extend(generation.is_none().then_some(key));
                 if self
@@ -135,7 +133,7 @@ impl AccountSecrets {
                 Arc::make_mut(original).inline_attachments(&|text| inlined.contains(text));
             if unreadable_files > 0 || !inlined.is_empty() {
                 scanned = self.scan_request(request, now_ms);
-                keys = scanned.unit_keys(truncate(seed));
+                keys = scanned.unit_keys(seed);
             }
         }
         let generations: BTreeMap<Unit, u64> =
@@ -177,7 +175,6 @@ impl AccountSecrets {
                     }
                 }
             });
-            request.estimated_prompt_tokens.take_if(|_| !placeholders.is_empty());
         }
         let exposed_generations: BTreeSet<u64> = exposed.values().copied().collect();
         let newly_exposed = exposed_generations
@@ -226,7 +223,7 @@ impl AccountSecrets {
             // Clients move marks such as `"ttl": "1h"` from message to message.
             if text.len() >= FINGERPRINT_BYTES_MIN || field.is_none() && !text.is_empty() {
                 let unit = scanned.units.entry((form, place)).or_default();
-                *unit = chain(*unit, truncate(hash));
+                *unit = chain(*unit, hash as u64);
             }
             scanned.texts.push((hash, scan));
         });
@@ -237,14 +234,14 @@ impl AccountSecrets {
         scanned
     }
 
-    fn hash_text(&self, field: Option<&str>, text: &str) -> blake3::Hash {
-        let Some(field) = field else { return blake3::keyed_hash(&self.text_key, text.as_bytes()) };
-        // No text has this byte, which is invalid UTF-8.
-        blake3::Hasher::new_keyed(&self.text_key)
-            .update(field.as_bytes())
-            .update(&[0xff])
-            .update(text.as_bytes())
-            .finalize()
+    /// Keyed SipHash, which is several times faster than BLAKE3 on the thousands of short strings in tool schemas.
+    fn hash_text(&self, field: Option<&str>, text: &str) -> u128 {
+        let mut hasher = self.text_hasher;
+        // No text has the byte 0xff, which is invalid UTF-8.
+        for part in [field.unwrap_or_default().as_bytes(), &[0xff], text.as_bytes()] {
+            hasher.write(part);
+        }
+        hasher.finish128().as_u128()
     }
 
     /// Returns the hash and the scan of a text. If it is new, adds the fingerprints of its secrets to `found`.
@@ -253,7 +250,7 @@ impl AccountSecrets {
         field: Option<&str>,
         text: &str,
         found: &mut Vec<(Fingerprint, SecretKind)>,
-    ) -> (blake3::Hash, Arc<TextScan>) {
+    ) -> (u128, Arc<TextScan>) {
         let hash = self.hash_text(field, text);
         if let Some(scan) = self.scans.get(&hash) {
             return (hash, Arc::clone(scan));
@@ -274,7 +271,7 @@ impl AccountSecrets {
     }
 
     /// Returns `scan`, or a new one if there are newer fingerprints.
-    fn refresh(&mut self, hash: blake3::Hash, scan: Arc<TextScan>, text: &str) -> Arc<TextScan> {
+    fn refresh(&mut self, hash: u128, scan: Arc<TextScan>, text: &str) -> Arc<TextScan> {
         if scan.generation == self.generation {
             return scan;
         }
@@ -289,12 +286,7 @@ impl AccountSecrets {
     }
 
     /// Adds the matches of the fingerprints to those of the rules.
-    fn cache_scan(
-        &mut self,
-        hash: blake3::Hash,
-        mut matches: Vec<Match>,
-        text: &str,
-    ) -> Arc<TextScan> {
+    fn cache_scan(&mut self, hash: u128, mut matches: Vec<Match>, text: &str) -> Arc<TextScan> {
         matches.extend(
             self.index.find(text).into_iter().filter(|it| self.redactor.applies_to(text, it)),
         );

@@ -291,7 +291,8 @@ proptest! {
         }
         let part = &value[start..start + 10];
         prop_assume!(part.bytes().collect::<std::collections::BTreeSet<_>>().len() > 4);
-        for text in [part.to_owned(), BASE64_STANDARD.encode(format!("{}{part}", " ".repeat(lead)))] {
+        let encoded = BASE64_STANDARD.encode(format!("{}{part}", " ".repeat(lead)));
+        for text in [part.to_owned(), format!("a/b/c/{encoded}"), encoded] {
             prop_assert!(!own.find(&text).is_empty() && other.find(&text).is_empty(), "{}", text);
         }
     }

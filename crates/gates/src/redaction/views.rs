@@ -137,8 +137,22 @@ fn unescaped(text: &[u8]) -> impl Iterator<Item = View> {
         .filter_map(|it| unescape_at(text, memchr::memchr2_iter(it.0, it.1, text)))
 }
 
+/// Decodes the escapes at `starts`, and leaves out the lines that have none, which need no second search.
 fn unescape_at(text: &[u8], starts: impl Iterator<Item = usize>) -> Option<View> {
     let mut view = View::default();
+    let skip_lines = |view: &mut View, until: usize| {
+        let from = view.copied_len();
+        let first = if from == 0 {
+            Some(0)
+        } else {
+            memchr::memchr(b'\n', &text[from..until]).map(|it| from + it + 1)
+        };
+        let last = memchr::memrchr(b'\n', &text[from..until]).map(|it| from + it);
+        if let Some((first, last)) = first.zip(last).filter(|(first, last)| first < last) {
+            // Not empty, or a label could seem to be followed by a later line.
+            view.replace(text, first..last, b".");
+        }
+    };
     for start in starts {
         if start >= view.copied_len()
             && let Some((len, decoded)) = parse_escape(&text[start..])
@@ -148,9 +162,12 @@ fn unescape_at(text: &[u8], starts: impl Iterator<Item = usize>) -> Option<View>
                 Ok(character) => character.encode_utf8(&mut buffer).as_bytes(),
                 Err(byte) => &[byte],
             };
+            skip_lines(&mut view, start);
             view.replace(text, start..start + len, bytes);
         }
     }
+    view.edits.first()?;
+    skip_lines(&mut view, text.len());
     view.finish(text)
 }
 
@@ -229,7 +246,7 @@ fn parse_line_number(line: &[u8]) -> Option<(u32, usize)> {
 }
 
 /// Value of a character of base64 or base64url.
-fn sextet(character: u8) -> Option<u8> {
+const fn sextet(character: u8) -> Option<u8> {
     match character {
         b'A'..=b'Z' => Some(character - b'A'),
         b'a'..=b'z' => Some(character - b'a' + 26),
@@ -239,6 +256,16 @@ fn sextet(character: u8) -> Option<u8> {
         _ => None,
     }
 }
+
+/// Lookup table for [`sextet`], which every byte of a text passes.
+const IS_BASE64: [bool; 256] = {
+    let (mut table, mut byte) = ([false; 256], 0);
+    while byte < 256 {
+        table[byte] = sextet(byte as u8).is_some();
+        byte += 1;
+    }
+    table
+};
 
 /// Decodes base64 that may be cut off anywhere, which the crate `base64` refuses.
 fn decode_base64(characters: &[u8]) -> Vec<u8> {
@@ -256,7 +283,7 @@ fn decode_base64(characters: &[u8]) -> Vec<u8> {
 /// Finds what may be base64. Each block is a list of lines, without their padding.
 fn base64_blocks(text: &[u8]) -> Vec<Vec<Range<usize>>> {
     let (mut blocks, mut start) = (Vec::<Vec<Range<usize>>>::new(), 0);
-    for run in text.split(|it| sextet(*it).is_none()) {
+    for run in text.split(|it| !IS_BASE64[usize::from(*it)]) {
         let range = start..start + run.len();
         start = range.end + 1;
         if run.is_empty() {
