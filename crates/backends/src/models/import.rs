@@ -23,6 +23,9 @@ use crate::models::{
 /// Maximum directory entries scanned when deleting the temporary files of interrupted model imports.
 const CLEANUP_ENTRIES_MAX: usize = 256;
 
+/// Maximum number of names that are tried for the partial file of an import.
+const CREATE_ATTEMPTS_MAX: usize = 8;
+
 impl ModelStore {
     /// Copies the model at `path` into the model store, or links its files if `should_link`. A safetensors directory is
     /// converted to GGUF. `name` defaults to that of the catalogue entry with the same digest, else to the file name.
@@ -191,9 +194,17 @@ impl ModelStore {
     ) -> Result<StagedFile, ModelStoreError> {
         self.create_dirs()?;
         self.remove_partial_import_files()?;
-        let path = self.partial_dir().join(format!("import-{}.part", random_file_name()?));
-        let mut part =
-            PartialFile::open_path(self, path.clone())?.ok_or(ModelStoreError::Locked(path))?;
+        let mut attempts = 0;
+        let mut part = loop {
+            let path = self.partial_dir().join(format!("import-{}.part", random_file_name()?));
+            attempts += 1;
+            // Another import may lock the new file first, and remove it as one that was interrupted.
+            match PartialFile::open_path(self, path.clone())? {
+                Some(part) => break part,
+                None if attempts < CREATE_ATTEMPTS_MAX => {}
+                None => return Err(ModelStoreError::Locked(path)),
+            }
+        };
         match write_contents(&mut part) {
             Ok(()) => Ok(StagedFile::from_partial(part)),
             Err(error) => {
