@@ -53,11 +53,21 @@ fn config(dir: &Path, host: IpAddr) -> Config {
 
 /// Starts a node reachable at 127.0.0.`last_octet`, with either a model or only the demo model.
 async fn start_machine(last_octet: u8, has_model: bool) -> Machine {
+    start_machine_with(last_octet, has_model, |_| ()).await
+}
+
+/// Like [`start_machine`]. `prepare` gets the model's file before the node has read it.
+async fn start_machine_with(
+    last_octet: u8,
+    has_model: bool,
+    prepare: impl FnOnce(&std::path::Path),
+) -> Machine {
     let dir = tempfile::tempdir().unwrap();
     if has_model {
         std::fs::create_dir(dir.path().join("models")).unwrap();
         let model = concat!(env!("CARGO_MANIFEST_DIR"), "/models/bizra-demo.gguf");
         std::fs::copy(model, dir.path().join("models/story.gguf")).unwrap();
+        prepare(&dir.path().join("models/story.gguf"));
     }
     let host = IpAddr::from([127, 0, 0, last_octet]);
     let node = node::start(config(dir.path(), host)).await.unwrap();

@@ -13,23 +13,22 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::byzantine::PeerMisbehavior;
-use super::{Machine, RoguePeer, has_model, start_machine};
+use super::{Machine, RoguePeer, has_model, start_machine, start_machine_with};
 use crate::continuation::{Stream, forced_text_request, kill, stream_with_fault};
 use crate::engines::{engine_pids, send_signal};
 use crate::live::Client;
 
 /// Starts a laptop and two desktops, and waits until the laptop lists their models. `customize` is applied to the
-/// second desktop.
+/// second desktop's model file.
 async fn start_laptop_and_desktops(
     first_octet: u8,
-    customize: impl FnOnce(&Machine),
+    customize: impl FnOnce(&Path),
 ) -> (Machine, [Machine; 2]) {
     let (laptop, one, other) = tokio::join!(
         start_machine(first_octet, false),
         start_machine(first_octet + 1, true),
-        start_machine(first_octet + 2, true)
+        start_machine_with(first_octet + 2, true, customize)
     );
-    customize(&other);
     let invitation = laptop.invite(2).await;
     for member in [&one, &other] {
         assert_eq!(member.join(&invitation).await.0, 200);
@@ -79,9 +78,8 @@ async fn another_member_continues_and_signs_only_its_own_part() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_weights_of_the_same_name_do_not_continue() {
-    let (laptop, members) = start_laptop_and_desktops(93, |member| {
-        let file =
-            OpenOptions::new().append(true).open(member.dir.path().join("models/story.gguf"));
+    let (laptop, members) = start_laptop_and_desktops(93, |model| {
+        let file = OpenOptions::new().append(true).open(model);
         file.unwrap().write_all(&[0; 32]).unwrap();
     })
     .await;
