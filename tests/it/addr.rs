@@ -133,8 +133,9 @@ async fn a_started_non_idempotent_call_fails_with_down() {
 async fn an_unstarted_non_idempotent_call_runs_once_after_a_crash() {
     let (root, addr, journal) = single_child_tree().await;
     let sleeper = addr.clone();
+    // Long enough for a loaded machine to queue the writes meanwhile, and too short to count as a hang.
     let sleep_call = tokio::spawn(async move {
-        sleeper.call(Deadline::after(9 * SECOND), sleep_message(Duration::from_millis(20))).await
+        sleeper.call(Deadline::after(9 * SECOND), sleep_message(Duration::from_millis(800))).await
     });
     until(|| journal.count("sleep") == 1).await;
     let writers: Vec<_> = (0..20)
