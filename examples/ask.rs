@@ -12,14 +12,18 @@ use std::time::Duration;
 
 use bizra_omega::config::Config;
 use bizra_omega::domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_omega::domain::inference::task::Task;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let prompt = std::env::args().nth(1).ok_or("usage: ask PROMPT")?;
-    let request =
-        RawInferenceRequest { prompt, max_tokens: Some(32), ..RawInferenceRequest::default() };
+    let request = RawInferenceRequest {
+        task: Task::from_prompt(prompt),
+        max_tokens: Some(32),
+        ..RawInferenceRequest::default()
+    };
     let request = Box::new(request.validate(&RequestLimits::default())?);
 
     // The node stores its keys and data here. Only one node at a time can use a data directory.

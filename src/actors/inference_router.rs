@@ -562,8 +562,8 @@ impl RouterService {
         request.is_default_model |=
             request.model.as_deref().is_none_or(|it| route::is_same_model(AUTO_MODEL_NAME, it));
         if request.model.is_none()
-            && (request.kind.is_embedding_or_rerank()
-                || request.kind == InferenceRequestKind::Infill)
+            && (request.kind().is_embedding_or_rerank()
+                || request.kind() == InferenceRequestKind::Infill)
         {
             request.model = Some(
                 self.default_model(request, client, deadline.capped_to_timeout(STEP_TIMEOUT))
@@ -905,7 +905,7 @@ impl RouterService {
         // For a forced tool call, being trained for tool calling is not sufficient.
         let has_optional_tools = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
         let (has_images, is_decision) =
-            (request.has_images(), request.kind == InferenceRequestKind::Decision);
+            (request.has_images(), request.kind() == InferenceRequestKind::Decision);
         if !has_optional_tools && !has_images && !is_decision {
             return reason;
         }

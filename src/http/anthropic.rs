@@ -673,14 +673,18 @@ mod tests {
             "thinking": { "type": "disabled" },
         }))
         .unwrap();
-        assert_eq!(raw.system.as_deref(), Some("Be brief."));
-        let history: Vec<_> =
-            raw.history.iter().map(|it| (it.role(), it.text(), it.tool_calls().len())).collect();
+        assert_eq!(raw.task.system(), Some("Be brief."));
+        let history: Vec<_> = raw
+            .task
+            .history()
+            .iter()
+            .map(|it| (it.role(), it.text(), it.tool_calls().len()))
+            .collect();
         assert_eq!(
             history,
             [(Role::User, "Add.", 0), (Role::Assistant, "I add.", 1), (Role::Tool, "3", 0)]
         );
-        assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("And now?", Role::User));
+        assert_eq!((raw.task.prompt(), raw.task.prompt_role()), ("And now?", Role::User));
         assert_eq!((raw.tools.len(), raw.tool_choice), (1, ToolChoice::Named("add".into())));
         assert_eq!((raw.parallel_tool_calls, raw.max_tokens), (Some(false), Some(5)));
         assert_eq!((raw.stop, raw.reasoning_effort), (vec!["x".into()], Some("none".into())));
@@ -698,12 +702,18 @@ mod tests {
             { "role": "user", "content": result },
         ] }))
         .unwrap();
-        assert_eq!((raw.history[0].text(), raw.history[0].images().len()), ("Look.", 1));
         assert_eq!(
-            (raw.history[2].role(), raw.history[2].text()),
+            (raw.task.history()[0].text(), raw.task.history()[0].images().len()),
+            ("Look.", 1)
+        );
+        assert_eq!(
+            (raw.task.history()[2].role(), raw.task.history()[2].text()),
             (Role::Tool, "[Image: see the next message.]")
         );
-        assert_eq!((raw.prompt_role, raw.images.len()), (Role::User, 1));
+        assert_eq!(
+            (raw.task.prompt_role(), raw.task.messages().last().unwrap().images.len()),
+            (Role::User, 1)
+        );
     }
 
     #[test]
@@ -716,7 +726,7 @@ mod tests {
             { "role": "user", "content": result },
         ] }))
         .unwrap();
-        assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("3", Role::Tool));
+        assert_eq!((raw.task.prompt(), raw.task.prompt_role()), ("3", Role::Tool));
     }
 
     #[test]

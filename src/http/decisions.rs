@@ -3,8 +3,8 @@
 
 use axum::response::Response;
 use bizra_api::schema::AnyJson;
-use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use serde::Deserialize;
@@ -117,11 +117,8 @@ fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {
         return Err(invalid_field("questions", error));
     }
     let prompt = json!({ "state": state, "questions": questions }).to_string();
-    let raw = RawInferenceRequest {
-        prompt,
-        kind: InferenceRequestKind::Decision,
-        ..RawInferenceRequest::default()
-    };
+    let raw =
+        RawInferenceRequest { task: Task::Decision(prompt), ..RawInferenceRequest::default() };
     Ok(ParsedGenerationRequest::with_compat_api_defaults(raw, model, None))
 }
 
@@ -179,7 +176,7 @@ mod tests {
         let raw = parse_request(serde_json::from_str(body).unwrap()).unwrap().raw;
         let expected =
             r#"{"state":"s","questions":{"q":{"type":"choice","criteria":{"b":null,"a":"x"}}}}"#;
-        assert_eq!((raw.prompt.as_str(), raw.kind), (expected, InferenceRequestKind::Decision));
+        assert_eq!(raw.task, Task::Decision(expected.to_owned()));
     }
 
     #[test]

@@ -277,7 +277,7 @@ impl GenerationRequestContext {
         preference_subject: Option<(&'static str, String)>,
     ) -> Result<AppliedRequestChanges, ApiError> {
         let Self { app, client, deadline, .. } = self;
-        let is_chat = request.kind == InferenceRequestKind::Chat;
+        let is_chat = request.kind() == InferenceRequestKind::Chat;
         if wants_memory == Some(true) && !is_chat {
             let error = "document retrieval (`bizra.memory`) is only supported in chat requests";
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", "bizra.memory", error));
@@ -300,13 +300,14 @@ impl GenerationRequestContext {
                 app,
                 lookup_deadline,
                 subject,
-                request.system.take(),
+                request.task.system().map(str::to_owned),
             )
             .await?;
             if let (Some(original), Some(text)) = (&mut request.original, &applied.text) {
                 Arc::make_mut(original).append_to_system_prompt(text);
             }
-            (request.system, request_changes.preferences) = (system, Some(applied));
+            request.task_mut().set_system(system);
+            request_changes.preferences = Some(applied);
         }
         if uses_memory {
             request_changes.memory = Some(

@@ -8,8 +8,8 @@ use bizra_api::inference::{
     PromptWithRoutingOptions, RecommendTierRequest, RecommendTierResponse, TextDeltaEvent,
 };
 use bizra_api::memory::{MemoryPassage, RetrievedContext};
-use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_gates::profile::Gate;
 use bizra_proof::answer::BackendAttemptSummary;
@@ -147,8 +147,7 @@ pub(super) async fn generate(
 pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {
     let request: PromptWithRoutingOptions = deserialize_value(body)?;
     let raw = RawInferenceRequest {
-        prompt: request.prompt,
-        system: request.system,
+        task: Task::from_system_and_prompt(request.system, request.prompt),
         tier: request.tier,
         model: request.model,
         memory: request.memory,
@@ -235,15 +234,15 @@ pub(super) async fn recommend_tier(
     JsonBody(request): JsonBody<RecommendTierRequest>,
 ) -> Result<Json<RecommendTierResponse>, ApiError> {
     let raw = RawInferenceRequest {
-        prompt: request.prompt,
+        task: Task::from_prompt(request.prompt.clone()),
         max_tokens: request.max_tokens,
         ..RawInferenceRequest::default()
     };
-    let InferenceRequest { prompt, max_tokens, .. } = raw.validate(&app.limits.get().prompts)?;
+    let max_tokens = raw.validate(&app.limits.get().prompts)?.max_tokens;
     let recommendation = app
         .handles
         .inference
-        .recommend(deadline, prompt, max_tokens, request.latency_sensitive.unwrap_or(false))
+        .recommend(deadline, request.prompt, max_tokens, request.latency_sensitive.unwrap_or(false))
         .await?;
     Ok(Json(RecommendTierResponse {
         recommended_tier: recommendation.tier.as_str().to_owned(),
@@ -259,6 +258,7 @@ pub(super) async fn recommend_tier(
 
 #[cfg(test)]
 mod tests {
+    use bizra_domain::inference::InferenceRequest;
     use bizra_domain::inference::request::RequestLimits;
 
     use super::*;

@@ -2,8 +2,8 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use serde::{Deserialize, Serialize};
@@ -140,9 +140,7 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
     });
     let prompt = extra.chain([request.input_prefix]).chain(request.prompt).collect();
     let raw = generation_params.apply_to(RawInferenceRequest {
-        prompt,
-        suffix: Some(request.input_suffix),
-        kind: InferenceRequestKind::Infill,
+        task: Task::Infill { prompt, suffix: request.input_suffix },
         ..RawInferenceRequest::default()
     })?;
     let raw = RawInferenceRequest {

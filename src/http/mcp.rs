@@ -6,6 +6,7 @@ use axum::Extension;
 use axum::response::{IntoResponse, Response};
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tools::Tool;
 use bizra_mcp::server::{self, JsonObject, JsonRpcVersion2_0, RequestId, ToolOutput, ToolProvider};
 use futures_util::TryFutureExt;
@@ -153,7 +154,7 @@ async fn call_tool(
     }
     let GenerateToolArguments { prompt, model, max_tokens } = deserialize_value(&arguments)?;
     let raw = RawInferenceRequest {
-        prompt,
+        task: Task::from_prompt(prompt),
         model,
         max_tokens,
         never_external,

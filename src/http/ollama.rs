@@ -12,10 +12,11 @@ use axum::response::{IntoResponse, Response};
 use bizra_api::agents::OpenAiFunction;
 use bizra_api::parameters::BizraRequestExtensions;
 use bizra_api::schema::AnyJson;
-use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::image::Image;
-use bizra_domain::inference::request::{RawInferenceRequest, validate_logprobs};
+use bizra_domain::inference::request::{RawInferenceRequest, RequestError, validate_logprobs};
 use bizra_domain::inference::route::find_model;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
 use bizra_domain::inference::{KeepAlive, ModelInfo, ModelLoadOptions};
 use bizra_domain::model_store::PullStage;
@@ -360,18 +361,20 @@ fn convert_generate_request(
         Image::parse(data)
             .map_err(|error| invalid_field(format!("images[{index}]"), error.to_string()))
     });
-    let raw = RawInferenceRequest {
-        prompt,
-        images: images.collect::<Result<_, _>>()?,
-        system,
-        kind: match request.raw {
-            _ if suffix.is_some() => InferenceRequestKind::Infill,
-            Some(true) => InferenceRequestKind::Completion,
-            _ => InferenceRequestKind::Chat,
-        },
-        suffix,
-        ..RawInferenceRequest::default()
+    let images: Vec<_> = images.collect::<Result<_, _>>()?;
+    let task = if suffix.is_none() && request.raw != Some(true) {
+        let messages = system.map(ChatMessage::system).into_iter();
+        Task::Chat(messages.chain([ChatMessage::user(prompt).with_images(images)]).collect())
+    } else if system.is_some_and(|it| !it.trim().is_empty()) {
+        return Err(RequestError::ChatOnly("system").into());
+    } else if !images.is_empty() {
+        return Err(RequestError::ChatOnly("images").into());
+    } else if let Some(suffix) = suffix {
+        Task::Infill { prompt, suffix }
+    } else {
+        Task::Completion(prompt)
     };
+    let raw = RawInferenceRequest { task, ..RawInferenceRequest::default() };
     request.options.into_request_and_encoder(raw, UnreadableContentSubstitutions::default(), true)
 }
 

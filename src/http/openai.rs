@@ -185,7 +185,7 @@ pub(super) fn parse_completion_request(
     let raw = logprobs.apply_to(raw);
     let mut encoder = OpenAiCompletionEncoder::new(CompletionEndpoint::Completion, &parameters);
     if logprobs.has_echo() {
-        encoder = encoder.with_echo(raw.prompt.clone());
+        encoder = encoder.with_echo(raw.task.prompt().to_owned());
     }
     Ok((parameters.into_request(raw), encoder))
 }

@@ -75,7 +75,9 @@ pub(super) async fn reconstruct_model_inputs(
     for parsed in candidates {
         match parsed.and_then(|it| Ok(it.raw.validate(&limits)?)) {
             Ok(mut request) => {
-                request.system = append_preferences(request.system.take(), preferences);
+                let system =
+                    append_preferences(request.task.system().map(str::to_owned), preferences);
+                request.task_mut().set_system(system);
                 insert_retrieved_passages(&mut request, &sources);
                 questions.push(request.to_question());
                 questions.extend((request.omit_images() > 0).then(|| request.to_question()));

@@ -5,8 +5,9 @@ use std::mem::take;
 use std::sync::Arc;
 
 use axum::response::Response;
-use bizra_domain::inference::conversation::{ChatMessage, ChatMessageRef, Role};
+use bizra_domain::inference::conversation::ChatMessage;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tools::Tool;
 use bizra_domain::inference::{InferenceError, InferenceRequest};
 use hyper::header::HeaderValue;
@@ -120,16 +121,12 @@ pub(super) async fn run_tool_call_loop(
                 .call_tool(deadline, name, call.arguments_object(), Some(parent_envelope))
                 .await??;
             tool_envelope_ids.push(result.envelope.to_string());
-            let (call_id, images) = (request.call_id.replace(call.id), take(&mut request.images));
-            let last_message = ChatMessageRef::new(request.prompt_role, &request.prompt);
-            request.history.push(
-                ChatMessageRef { call_id: call_id.as_deref(), images: &images, ..last_message }
-                    .into(),
-            );
-            request.history.extend(assistant_message.take());
-            request.prompt_role = Role::Tool;
-            request.prompt =
+            let text =
                 if result.is_error { format!("error: {}", result.text) } else { result.text };
+            if let Task::Chat(messages) = request.task_mut() {
+                messages.extend(assistant_message.take());
+                messages.push(ChatMessage::tool_result(call.id, text));
+            }
         }
         match &mut request.tools {
             Some(tools) if tool_envelope_ids.len() < TOOL_CALLS_MAX => {

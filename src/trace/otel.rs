@@ -75,7 +75,7 @@ pub(super) fn set_message_attributes(span: &Span, actor: &str, kind: &'static st
 pub(super) fn backend_attempt_span(backend: &str, request: &InferenceRequest) -> Span {
     let span = tracing::debug_span!(target: TARGET, "attempt", backend, "otel.kind" = Empty);
     record_span_kind(&span, "client");
-    let operation = match request.kind {
+    let operation = match request.kind() {
         InferenceRequestKind::Chat => "chat",
         InferenceRequestKind::Completion => "text_completion",
         // The conventions define no such operation yet, and allow custom names.

@@ -7,6 +7,7 @@ use bizra_backends::edge::scanner::ModelScanner;
 use bizra_backends::models::{ModelStore, ModelStoreError};
 use bizra_config::{EdgeConfig, EngineSelection};
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, ModelInfo, request};
 use bizra_domain::model_store::ModelName;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
@@ -89,7 +90,7 @@ async fn generate_with(
     chunks: Option<mpsc::Sender<AnswerChunk>>,
 ) -> Result<GenerationResult, BackendError> {
     let raw = RawInferenceRequest {
-        prompt: "the rain".into(),
+        task: Task::from_prompt("the rain"),
         max_tokens: Some(max_tokens),
         temperature: Some(0.0),
         model: model.map(str::to_owned),

@@ -12,8 +12,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bizra_backends::model_server::ServerKind;
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
-use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind};
+use bizra_domain::inference::conversation::ChatMessage;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{BackendError, FinishReason};
 use bizra_omega::messages::addr::Addr;
 use bizra_omega::messages::backend::BackendMsg;
@@ -187,7 +188,6 @@ async fn all_request_parameters_are_forwarded() {
     mock.script(Script::Stream(vec![final_frame()]));
     let (_root, addr) = start(&mock).await;
     let raw = RawInferenceRequest {
-        system: Some("be brief".into()),
         max_tokens: Some(7),
         temperature: Some(0.5),
         top_p: Some(0.25),
@@ -197,7 +197,12 @@ async fn all_request_parameters_are_forwarded() {
         seed: Some((1 << 53) - 1),
         stop: vec!["\n".into()],
         model: Some("m".into()),
-        history: vec![ChatMessage::user("what?"), ChatMessage::assistant("that.")],
+        task: Task::Chat(vec![
+            ChatMessage::system("be brief"),
+            ChatMessage::user("what?"),
+            ChatMessage::assistant("that."),
+            ChatMessage::user("why?"),
+        ]),
         ..raw_request()
     };
     call_generate(&addr, raw, None).await.unwrap();
@@ -242,11 +247,7 @@ async fn a_completion_is_sent_raw_without_a_template() {
     };
     mock.script(Script::Stream(vec![frame(" upon", false), frame(" a", true)]));
     let (_root, addr) = start(&mock).await;
-    let raw = RawInferenceRequest {
-        prompt: "Once".into(),
-        kind: InferenceRequestKind::Completion,
-        ..raw_request()
-    };
+    let raw = RawInferenceRequest { task: Task::Completion("Once".into()), ..raw_request() };
     let generated = call_generate(&addr, raw, None).await.unwrap();
     assert_eq!(generated.text, " upon a");
     let request = mock.requests.lock().unwrap()[0].clone();

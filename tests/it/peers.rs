@@ -13,6 +13,7 @@ use bizra_domain::gossip::wire::{
     PeerInferenceChunk, PeerInferenceRequest, PeerReportedState, SharedModel,
 };
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::ledger::{LOCAL_MACHINE, LedgerEntry, UsageCounters, member_account_name};
 use bizra_omega::node::{self, Node};
 use bizra_os::clock;
@@ -574,7 +575,10 @@ async fn an_uninvited_peer_gets_nothing() {
     }
     let request = PeerInferenceRequest {
         envelope_id: "00".repeat(16),
-        request: RawInferenceRequest { prompt: "hi".to_owned(), ..RawInferenceRequest::default() },
+        request: RawInferenceRequest {
+            task: Task::from_prompt("hi"),
+            ..RawInferenceRequest::default()
+        },
         wait_ms: 1000,
         is_streamed: true,
         salt: Salt([0; 16]),

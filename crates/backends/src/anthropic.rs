@@ -149,7 +149,7 @@ fn omitted_sampling_parameters(request: &InferenceRequest) -> impl Iterator<Item
 /// Returns the name of the first request parameter without which the Messages API would give another kind of answer.
 pub fn unsupported_parameter(request: &InferenceRequest) -> Option<&'static str> {
     let parameters = [
-        ("model", request.kind != InferenceRequestKind::Chat),
+        ("model", request.kind() != InferenceRequestKind::Chat),
         ("logprobs", request.logprobs.is_some()),
         (
             "response_format",
@@ -173,7 +173,7 @@ fn parse_prompt_too_long(error: &ServerError) -> Option<ServerError> {
 
 fn request_body(model: &str, request: &InferenceRequest) -> Value {
     let sampling = &request.sampling;
-    let system = request.system.as_ref().map(|text| json!([{ "type": "text", "text": text }]));
+    let system = request.task.system().map(|text| json!([{ "type": "text", "text": text }]));
     let tools = request.tools.as_deref().map(|it| {
         let tool_json = |it: &Tool| {
             let description = it.description.as_deref().unwrap_or_default();
@@ -216,7 +216,7 @@ fn without_nulls(mut object: Value) -> Value {
 /// Builds the `messages` array with alternating roles. Tool results and non-leading system messages get the user role.
 fn messages_json(request: &InferenceRequest) -> Vec<Value> {
     let mut merged = Vec::<(&str, Vec<Value>)>::new();
-    for message in request.messages().skip(usize::from(request.system.is_some())) {
+    for message in request.messages().skip(usize::from(request.task.system().is_some())) {
         let mut blocks = content_blocks(&message);
         let role = if message.role == Role::Assistant { "assistant" } else { "user" };
         match merged.last_mut() {

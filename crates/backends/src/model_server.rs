@@ -3,7 +3,7 @@
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{InferenceRequest, KeepAlive};
 use tokio::sync::mpsc;
 
@@ -189,7 +189,7 @@ impl ModelServer {
         };
         request.expects_plain_text_output()
             && request.original.is_none()
-            && (request.kind != InferenceRequestKind::Chat || supports_chat_prefill)
+            && (request.kind() != InferenceRequestKind::Chat || supports_chat_prefill)
     }
 
     /// Sends `request` to `model` and returns the response stream.
@@ -201,10 +201,10 @@ impl ModelServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<ServerStream, ServerError> {
-        if let Some(task) = EmbedOrRerankInput::from_request(request) {
+        if let Task::EmbedOrRerank(task) = &*request.task {
             let end = match self {
-                Self::Ollama(server) => server.embed(model, &task, request.load).await?,
-                Self::OpenAi(server) => server.embed_or_rerank(model, &task).await?,
+                Self::Ollama(server) => server.embed(model, task, request.load).await?,
+                Self::OpenAi(server) => server.embed_or_rerank(model, task).await?,
                 Self::Anthropic(_) => {
                     return Err(ServerError::Failed(
                         "the Messages API does not support embeddings or rerank".to_owned(),
@@ -224,14 +224,14 @@ impl ModelServer {
             resumed
         });
         let request = prefilled.as_ref().unwrap_or(request);
-        let is_decision = request.kind == InferenceRequestKind::Decision;
+        let is_decision = request.kind() == InferenceRequestKind::Decision;
         Ok(match self {
-            Self::Ollama(server) if is_decision => {
-                ServerStream::OpenAi(server.query_decision_model(model, &request.prompt).await?)
-            }
-            Self::OpenAi(server) if is_decision => {
-                ServerStream::OpenAi(server.query_decision_model(model, &request.prompt).await?)
-            }
+            Self::Ollama(server) if is_decision => ServerStream::OpenAi(
+                server.query_decision_model(model, request.task.prompt()).await?,
+            ),
+            Self::OpenAi(server) if is_decision => ServerStream::OpenAi(
+                server.query_decision_model(model, request.task.prompt()).await?,
+            ),
             Self::Ollama(server) => {
                 ServerStream::Ollama(Box::new(server.chat(model, request).await?))
             }

@@ -241,7 +241,7 @@ impl OllamaServer {
             if let Some(tokens) = num_ctx {
                 body["options"]["num_ctx"] = tokens.into();
             }
-            if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.kind) {
+            if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.kind()) {
                 // Check that the chat template leaves the last message open for the prefill; the one that Ollama picks
                 // for an imported model does not. An Ollama version without `_debug_render_only` generates one token
                 // instead.
@@ -253,7 +253,7 @@ impl OllamaServer {
                     rendered["_debug_info"]["rendered_template"].as_str(),
                 )?;
             }
-            let response = self.post(endpoint_path(request.kind), &body).await?;
+            let response = self.post(endpoint_path(request.kind()), &body).await?;
             if response.status().is_success() {
                 return Ok(OllamaStream::new(
                     response,

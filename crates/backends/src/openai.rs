@@ -187,7 +187,7 @@ impl OpenAiServer {
         let known =
             || self.capabilities.responses_models.lock().unwrap_or_else(PoisonError::into_inner);
         // That API has none of the extra parameters that a self-hosted server would get.
-        let is_chat = request.kind == InferenceRequestKind::Chat
+        let is_chat = request.kind() == InferenceRequestKind::Chat
             && (request.is_outbound || request.extra.values().is_empty());
         // A chat completion of the client is always tried as it came, since translation loses some of it.
         if is_chat
@@ -337,7 +337,7 @@ impl OpenAiServer {
         if self.is_llama_cpp() {
             self.fit_messages_to_chat_template(request, &mut body).await?;
         }
-        if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.kind) {
+        if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.kind()) {
             chat::add_reasoning_prefill(request, &mut body);
             let rendered = match self.request_json("apply-template", Some(&json!(body))).await {
                 Err(ServerError::Rejected { .. } | ServerError::UnknownModel(_)) => Value::Null,
@@ -346,10 +346,9 @@ impl OpenAiServer {
             prefix.check_template_supports_prefill(rendered["prompt"].as_str())?;
         }
         body.extend(cache_salt(request));
-        let is_prefill =
-            request.kind == InferenceRequestKind::Chat && request.prompt_role == Role::Assistant;
-        let prefill = if is_prefill { request.prompt.clone() } else { String::new() };
-        if request.kind == InferenceRequestKind::Infill && self.is_llama_cpp() {
+        let is_prefill = request.task.prompt_role() == Role::Assistant;
+        let prefill = if is_prefill { request.task.prompt().to_owned() } else { String::new() };
+        if request.kind() == InferenceRequestKind::Infill && self.is_llama_cpp() {
             return self.infill(body).await;
         }
         let stop = self.take_stop_strings(request, &mut body);
@@ -364,7 +363,9 @@ impl OpenAiServer {
             Some(turns) => {
                 self.send_with_message_merge_fallback(model, turns, body, postprocess).await
             }
-            None => self.send_with_parameter_fallback(model, request.kind, body, postprocess).await,
+            None => {
+                self.send_with_parameter_fallback(model, request.kind(), body, postprocess).await
+            }
         }
     }
 
@@ -776,7 +777,7 @@ fn privacy_settings(request: &InferenceRequest) -> Option<(String, Value)> {
 
 /// Returns the messages of a chat if their roles do not alternate, which a strict chat template may reject.
 fn non_alternating_messages(request: &InferenceRequest) -> Option<Vec<ChatMessage>> {
-    let is_non_alternating = request.kind == InferenceRequestKind::Chat
+    let is_non_alternating = request.kind() == InferenceRequestKind::Chat
         && !roles_alternate(request.messages().map(|it| it.role));
     is_non_alternating.then(|| request.messages().map(ChatMessage::from).collect())
 }

@@ -9,6 +9,7 @@ use bizra_config::{Config, ConfigError, ConfigSource};
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_os::private_file;
 
 use crate::model_server::configured::ConfiguredServer;
@@ -276,8 +277,11 @@ async fn test_server(server: &ConfiguredServer) -> Result<ProviderTest, Provider
             ))
         })?;
         // The smallest limit that every API accepts.
-        let raw =
-            RawInferenceRequest { prompt: "Hi".into(), max_tokens: Some(16), ..Default::default() };
+        let raw = RawInferenceRequest {
+            task: Task::from_prompt("Hi"),
+            max_tokens: Some(16),
+            ..Default::default()
+        };
         let mut request = raw
             .validate(&RequestLimits::default())
             .map_err(|it| ProviderSetupError::Invalid(it.to_string()))?;

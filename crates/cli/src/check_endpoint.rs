@@ -9,8 +9,8 @@ use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::check::{
     ClaimedAnswer, ModelCheckEvidence, ModelCheckVerdict, REFUSAL_LOG_RATIO,
 };
-use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_engine::model::ModelSource;
 use bizra_terminal::error::CliError;
@@ -144,11 +144,10 @@ pub(super) async fn run(
     let count = if server.is_llama_cpp() { usize::MAX } else { prompts.len() };
     for prompt in prompts.iter().cycle().take(count.min(args.answers.into())) {
         let raw = RawInferenceRequest {
-            prompt: prompt.clone(),
-            kind: if header.has_template {
-                InferenceRequestKind::Chat
+            task: if header.has_template {
+                Task::from_prompt(prompt.clone())
             } else {
-                InferenceRequestKind::Completion
+                Task::Completion(prompt.clone())
             },
             max_tokens: Some(args.max_tokens.into()),
             temperature: (!server.is_llama_cpp()).then_some(0.0),
@@ -196,7 +195,7 @@ pub(super) async fn run(
             let evidence = result.ok();
             usable_evidence.extend(evidence.filter(|_| verdict != "cannot check"));
             answers.push(json!({
-                "prompt": request.prompt, "seed": request.sampling.seed, "text": answer.text, "verdict": verdict,
+                "prompt": request.task.prompt(), "seed": request.sampling.seed, "text": answer.text, "verdict": verdict,
                 "detail": detail, "evidence": evidence, "check_ms": started_at.elapsed().as_millis(),
             }));
         }

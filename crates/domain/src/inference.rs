@@ -53,12 +53,12 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use crate::inference::continuation::{AnswerPrefix, ModelAndEngineId};
-use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
+use crate::inference::conversation::InferenceRequestKind;
 use crate::inference::extra::ExtraParameters;
-use crate::inference::image::Image;
+
 use crate::inference::logprobs::{LogprobsOptions, TokenLogprobs};
 use crate::inference::route::PromptComplexity;
-use crate::inference::task::EncoderOutputVector;
+use crate::inference::task::{EncoderOutputVector, Task};
 use crate::inference::tools::{StructuredOutputFormat, ToolCall, ToolCallingOptions};
 
 /// Class of backend that serves a request: the node's own engines, a separate model server, or other nodes.
@@ -244,14 +244,11 @@ pub struct ModelLoadOptions {
 /// Reasoning effort: one of [`request::REASONING_EFFORTS`].
 pub type ReasoningEffort = &'static str;
 
-/// A validated inference request.
+/// A validated inference request. Every attempt gets a clone, so all that grows with the conversation is shared.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct InferenceRequest {
-    /// The last message of a chat, or the text to complete.
-    pub prompt: String,
-    /// Text that follows the part to generate, in a fill-in-the-middle request ([`InferenceRequestKind::Infill`]).
-    #[serde(default)]
-    pub suffix: Option<String>,
+    /// The model's input. Edit it through [`Self::task_mut`].
+    pub task: Arc<Task>,
     /// Text already generated for an interrupted answer, which the backend is to continue. Set by the router, or by the
     /// peer node that sent the request.
     #[serde(default)]
@@ -259,13 +256,7 @@ pub struct InferenceRequest {
     /// Options for loading the model.
     #[serde(skip)]
     pub load: ModelLoadOptions,
-    /// Chat role of the last message (`prompt`). If it is the assistant, the model continues that message instead of
-    /// replying to it.
-    pub prompt_role: Role,
-    /// Id of the tool call that the last message (`prompt`) responds to, if that is a tool result ([`Role::Tool`]).
-    pub call_id: Option<String>,
-    /// Images attached to the prompt; only for [`Role::User`].
-    pub images: Vec<Image>,
+
     /// Whether images may be replaced by text notes for a model without vision.
     #[serde(skip)]
     pub may_omit_images: bool,
@@ -283,12 +274,7 @@ pub struct InferenceRequest {
     /// a backend, which forwards it; the other fields are then the node's reading of it.
     #[serde(skip)]
     pub original: Option<Arc<ClientRequest>>,
-    /// System prompt.
-    pub system: Option<String>,
-    /// Messages between the system prompt and the prompt, oldest first; at most [`request::HISTORY_TURNS_MAX`].
-    pub history: Vec<ChatMessage>,
-    /// Kind of request. Only an [`InferenceRequestKind::Chat`] has a system prompt and a history.
-    pub kind: InferenceRequestKind,
+
     /// The tools that the model may call.
     pub tools: Option<Arc<ToolCallingOptions>>,
     /// Required format of the answer (structured output).
@@ -349,10 +335,22 @@ pub struct InferenceRequest {
     /// Estimated difficulty of the conversation's hardest message. Using the hardest keeps an easy follow-up from being
     /// routed to a smaller model.
     pub complexity: PromptComplexity,
-    /// Prompt token estimate ([`estimate::estimate_prompt_tokens`]), cached by the router. Must be reset to `None` when
-    /// the prompt is extended.
+    /// Prompt token estimate ([`estimate::estimate_prompt_tokens`]), cached by the router.
     #[serde(skip)]
     pub estimated_prompt_tokens: Option<usize>,
+}
+
+impl InferenceRequest {
+    /// Kind of the request's task.
+    pub fn kind(&self) -> InferenceRequestKind {
+        self.task.kind()
+    }
+
+    /// Returns the task for editing, as a copy if another request shares it, and forgets its token estimate.
+    pub fn task_mut(&mut self) -> &mut Task {
+        self.estimated_prompt_tokens = None;
+        Arc::make_mut(&mut self.task)
+    }
 }
 
 fn deserialize_effort<'de, D: Deserializer<'de>>(
@@ -515,8 +513,8 @@ impl GenerationResult {
     /// # Errors
     /// A description of the violation.
     pub fn check_output_constraints(&self, request: &InferenceRequest) -> Result<(), String> {
-        if let Some(task) = task::EmbedOrRerankInput::from_request(request) {
-            return task.check_vectors(&self.vectors);
+        if let Task::EmbedOrRerank(input) = &*request.task {
+            return input.check_vectors(&self.vectors);
         }
         if self.finish_reason != FinishReason::Stop {
             return Ok(());
@@ -738,7 +736,7 @@ mod tests {
         let tool =
             Tool { name: "add".into(), description: None, parameters: serde_json::json!({}) };
         let raw = RawInferenceRequest {
-            prompt: "a".to_owned(),
+            task: Task::from_prompt("a"),
             stop: stop.iter().map(|it| (*it).to_owned()).collect(),
             tools: if has_tools { vec![tool] } else { vec![] },
             parallel_tool_calls: Some(false),

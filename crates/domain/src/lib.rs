@@ -9,9 +9,10 @@
 //!
 //! ```
 //! use bizra_domain::inference::request::{RawInferenceRequest, RequestError, RequestLimits};
+//! use bizra_domain::inference::task::Task;
 //!
 //! let limits = RequestLimits { max_tokens_max: 1024, ..RequestLimits::default() };
-//! let raw = RawInferenceRequest { prompt: "Hello".into(), max_tokens: Some(5000), ..RawInferenceRequest::default() };
+//! let raw = RawInferenceRequest { task: Task::from_prompt("Hello"), max_tokens: Some(5000), ..RawInferenceRequest::default() };
 //! assert_eq!(raw.validate(&limits)?.max_tokens, 1024);
 //!
 //! let empty = RawInferenceRequest::default().validate(&limits);

@@ -80,8 +80,8 @@ pub(crate) fn generate_in_slot(
     let mut discard = |_: &str| ControlFlow::Continue(());
     let on_text: &mut dyn FnMut(&str) -> ControlFlow<()> =
         if is_forced_tool_call { &mut discard } else { on_text };
-    let is_single_message = request.system.is_none() && request.history.is_empty();
-    if request.prompt.trim().is_empty() && is_single_message {
+    let is_single_message = request.messages().count() == 1;
+    if request.task.prompt().trim().is_empty() && is_single_message {
         return Err(bad_request_error("the prompt is empty"));
     }
     // A forced tool call returns no text, and so no log probabilities.
@@ -137,7 +137,8 @@ pub(crate) fn generate_in_slot(
     let mut cached_tokens = 0;
     let mut input = if wants_prompt_logprobs {
         on_prefill(prompt.len(), 0);
-        let skipped = usize::from(vocabulary.starts_with_auto_added_bos(&prompt, &request.prompt));
+        let skipped =
+            usize::from(vocabulary.starts_with_auto_added_bos(&prompt, request.task.prompt()));
         if let (0, Some(first)) = (skipped, prompt.first()) {
             // The first token has no context, and so no log probability.
             let bytes = vocabulary.token_bytes(*first).to_vec();

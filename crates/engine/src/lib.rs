@@ -7,12 +7,13 @@
 //!
 //! ```
 //! use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+//! use bizra_domain::inference::task::Task;
 //! use bizra_engine::generate::{GenerateLimits, generate};
 //! use bizra_engine::{demo::DEMO, model::EdgeModel};
 //!
 //! let model = EdgeModel::load(&DEMO)?;
 //! let prompt = "The function returns".to_owned();
-//! let raw = RawInferenceRequest { prompt, max_tokens: Some(4), temperature: Some(0.0), ..Default::default() };
+//! let raw = RawInferenceRequest { task: Task::from_prompt(prompt), max_tokens: Some(4), temperature: Some(0.0), ..Default::default() };
 //! let request = raw.validate(&RequestLimits::default())?;
 //!
 //! let mut streamed = String::new();

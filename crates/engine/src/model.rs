@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use bizra_domain::inference::InferenceRequest;
-use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::{ChatMessageRef, Role};
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::model_store::index::model_digest;
@@ -233,9 +234,9 @@ impl EdgeModel {
         let encode = |segments: Vec<PromptSegment<'_>>| {
             Ok(self.vocabulary.encode(&segments.into_iter().chain(prefix).collect::<Vec<_>>()))
         };
-        if request.kind == InferenceRequestKind::Completion {
+        if let Task::Completion(text) = &*request.task {
             // Completion clients apply the template themselves, so their control tokens are parsed.
-            let prompt = PromptSegment { text: &request.prompt, is_trusted: true };
+            let prompt = PromptSegment { text, is_trusted: true };
             return encode(vec![prompt]);
         }
         let mut messages: Vec<ChatMessageRef<'_>> = request.messages().collect();
@@ -246,7 +247,7 @@ impl EdgeModel {
             }
             Err(error) => return Err(TemplateError::ChatUnsupported(Box::new(error.clone()))),
         };
-        let has_prefill = messages.len() > 1 && request.prompt_role == Role::Assistant;
+        let has_prefill = messages.len() > 1 && request.task.prompt_role() == Role::Assistant;
         let prefill = messages.pop_if(|_| has_prefill);
         let now = self.template_time.unwrap_or_else(Timestamp::now);
         let rendered = template.render(&messages, request.reasoning_effort, now)?;

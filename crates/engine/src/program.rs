@@ -19,7 +19,7 @@ use std::thread;
 use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::check::ClaimedAnswer;
-use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tokenizer::TokenizerRequest;
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use bizra_os::program::find_sibling_binary;
@@ -490,13 +490,14 @@ fn serve_connection(
         let model = &match model {
             ServedModel::Decoder(model) => model.clone().with_chat_template_time(now),
             ServedModel::Encoder(encoder) => {
-                let task = EmbedOrRerankInput::from_request(&request).ok_or_else(|| {
-                    ServerError::Failed(
+                let end = match &*request.task {
+                    Task::EmbedOrRerank(input) => {
+                        catch_panic(|| encoder.embed_or_rerank(input, &should_stop))
+                    }
+                    _ => Err(ServerError::Failed(
                         "this model is an encoder and cannot generate text".to_owned(),
-                    )
-                });
-                let end = task
-                    .and_then(|task| catch_panic(|| encoder.embed_or_rerank(&task, &should_stop)));
+                    )),
+                };
                 return finish_response(connection, &end.map(GenerationEvent::End));
             }
         };

@@ -7,6 +7,7 @@ use bizra_agents::registry::{AgentRecord, AgentRegistry};
 use bizra_agents::turn::{AgentHost, HostFuture, ModelCompletionForAgent};
 use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{PatternSubmitterName, PatternTags, StorePatternInput};
 use bizra_domain::rate::ClientIdentity;
@@ -59,7 +60,7 @@ impl AgentHost for AgentHostFunctions {
         into_host_future(async move {
             let max_tokens = Some(i64::try_from(max_tokens)?);
             let raw = RawInferenceRequest {
-                prompt,
+                task: Task::from_prompt(prompt),
                 max_tokens,
                 temperature: Some(0.0),
                 ..RawInferenceRequest::default()

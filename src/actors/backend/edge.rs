@@ -19,6 +19,7 @@ use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
@@ -174,11 +175,11 @@ impl ModelCache {
         // Reject unknown models before waiting for a free slot.
         let mut scanned = self.find_model_or_default(request.model.as_deref()).await?;
         let (has_tools, has_images) = (request.tools.is_some(), request.has_images());
-        let is_decision = request.kind == InferenceRequestKind::Decision;
+        let is_decision = request.kind() == InferenceRequestKind::Decision;
         let is_capable = |scanned: &ScannedModel| {
             (!has_tools || supports_tools(scanned))
                 && (!has_images || scanned.projector.is_some())
-                && scanned.supports(request.kind)
+                && scanned.supports(request.kind())
         };
         if request.model.is_none() && !is_capable(&scanned) {
             // No model was requested, so pick one that has the required capabilities.
@@ -189,24 +190,22 @@ impl ModelCache {
             });
             scanned = capable.next().unwrap_or(scanned);
         }
-        if !scanned.supports(request.kind) {
-            return Err(unsupported_request_error(&scanned.name, request.kind));
+        if !scanned.supports(request.kind()) {
+            return Err(unsupported_request_error(&scanned.name, request.kind()));
         }
-        if let (Some(suffix), Ok(Some([fim_prefix, fim_suffix, fim_middle]))) =
-            (request.suffix.take(), scanned.header.as_ref().map(|it| &it.infill_tokens))
+        if let (Task::Infill { prompt, suffix }, Ok(Some([fim_prefix, fim_suffix, fim_middle]))) =
+            (&*request.task, scanned.header.as_ref().map(|it| &it.infill_tokens))
         {
-            (request.prompt, request.kind) = (
-                format!("{fim_prefix}{}{fim_suffix}{suffix}{fim_middle}", request.prompt),
-                InferenceRequestKind::Completion,
-            );
+            let text = format!("{fim_prefix}{prompt}{fim_suffix}{suffix}{fim_middle}");
+            request.task = Arc::new(Task::Completion(text));
         }
         // No model defaults for peer requests: the peer verifies the answer against the parameters that it sent.
         let sampling = self
             .settings()
             .apply_sampling_defaults(&scanned, &request.sampling)
-            .filter(|_| !request.is_from_peer && !request.kind.is_embedding_or_rerank());
+            .filter(|_| !request.is_from_peer && !request.kind().is_embedding_or_rerank());
         request.sampling = sampling.unwrap_or(request.sampling);
-        if !request.kind.is_embedding_or_rerank() && !is_decision {
+        if !request.kind().is_embedding_or_rerank() && !is_decision {
             request.sampling = request.sampling.with_engine_defaults();
         }
         scanned.purpose = self.select_engine(&scanned, Some(&request)).await;
@@ -314,7 +313,7 @@ impl ModelCache {
                 }
                 continue;
             }
-            if request.kind == InferenceRequestKind::Decision
+            if request.kind() == InferenceRequestKind::Decision
                 && matches!(error, ServerError::Rejected { status: 404, .. })
             {
                 let build = process.build_id();
@@ -451,7 +450,7 @@ fn check_capabilities(
 
     let needs_llama_cpp =
         scanned_model.header.as_ref().is_ok_and(|header| header.needs_server.is_some());
-    let (field, reason) = if request.kind == InferenceRequestKind::Decision && !has_server {
+    let (field, reason) = if request.kind() == InferenceRequestKind::Decision && !has_server {
         (
             "questions",
             "the built-in engine does not support typed questions; run bizra engine install",

@@ -380,7 +380,7 @@ impl RemoteBackend {
         let section = &self.settings.section;
         let (has_tools, has_images) = (request.tools.is_some(), request.has_images());
         let (has_tools_or_images, is_decision) =
-            (has_tools || has_images, request.kind == InferenceRequestKind::Decision);
+            (has_tools || has_images, request.kind() == InferenceRequestKind::Decision);
         let is_capable = |model: &ServerModelInfo| {
             if is_decision {
                 return model.supports(InferenceRequestKind::Decision);
@@ -425,8 +425,8 @@ impl RemoteBackend {
         }
         let is_ollama = self.server.kind() == ServerKind::Ollama;
         // Not every OpenAI-compatible server reports model capabilities.
-        if is_ollama && !model.supports(request.kind) {
-            return Err(unsupported_request_error(&model.name, request.kind));
+        if is_ollama && !model.supports(request.kind()) {
+            return Err(unsupported_request_error(&model.name, request.kind()));
         }
         let wants_prompt_logprobs = request.logprobs.is_some_and(|options| options.has_prompt);
         let has_grammar =
@@ -635,7 +635,7 @@ impl RemoteBackend {
         };
         let no_logprobs = "does not return log probabilities";
         let is_chat_or_completion =
-            matches!(request.kind, InferenceRequestKind::Chat | InferenceRequestKind::Completion);
+            matches!(request.kind(), InferenceRequestKind::Chat | InferenceRequestKind::Completion);
         let to_backend_error = |error| match error {
             ServerError::Rejected { reason, .. }
                 if request.logprobs.is_some()
@@ -645,14 +645,14 @@ impl RemoteBackend {
                 self.unsupported_error("logprobs", model, &format!("{no_logprobs}: {reason}"))
             }
             ServerError::Rejected { status: 404 | 405, .. } if !is_chat_or_completion => {
-                unsupported_request_error(&model.name, request.kind)
+                unsupported_request_error(&model.name, request.kind())
             }
             // llama.cpp reports this with status 501.
             ServerError::Failed(reason)
                 if !is_chat_or_completion
                     && ["decision", "not support"].iter().any(|it| reason.contains(it)) =>
             {
-                unsupported_request_error(&model.name, request.kind)
+                unsupported_request_error(&model.name, request.kind())
             }
             // llama.cpp reports this with status 500.
             ServerError::Rejected { reason, .. } | ServerError::Failed(reason)

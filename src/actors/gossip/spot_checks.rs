@@ -117,9 +117,8 @@ impl GossipService {
         let matches_model = log_likelihood_ratio < REFUSAL_LOG_RATIO;
         self.actor.meter.record_model_spot_check(matches_model);
         let history = request.history_text().unwrap_or_default();
-        let digest_input = [&request.prompt, &history, &answer.reasoning, &answer.text]
-            .map(String::as_str)
-            .join("\0");
+        let digest_input =
+            [request.task.prompt(), &history, &answer.reasoning, &answer.text].join("\0");
         let digest = domain_separated_digest(digest_input.as_bytes()).to_hex();
         let envelope: serde_json::Value = serde_json::from_slice(envelope).unwrap_or_default();
         let envelope_id = envelope["id"].as_str().unwrap_or_default().to_owned();

@@ -12,7 +12,7 @@ use bizra_domain::inference::continuation::{
 };
 use bizra_domain::inference::fairness::FairQueueClient;
 use bizra_domain::inference::route::RouteStep;
-use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{
     AnswerChunk, BackendAttempt, BackendError, BackendHealthSignal, GenerationResult,
     InferenceError, InferenceRequest, Tier, TimeoutStage, estimate,
@@ -760,12 +760,12 @@ impl<'r> FailoverRunner<'r> {
         }
         let prefix_tokens = estimate::estimate_partial_answer_tokens(request);
         let mut model = request.model.clone().unwrap_or_default();
-        let mut input_tokens = match EmbedOrRerankInput::from_request(request) {
-            Some(task) => estimate::estimate_embed_or_rerank_tokens(
-                &task,
+        let mut input_tokens = match &*request.task {
+            Task::EmbedOrRerank(input) => estimate::estimate_embed_or_rerank_tokens(
+                input,
                 self.router.model_lists.context_length(backend_index, &model).unwrap_or(usize::MAX),
             ),
-            None => estimate::estimate_prompt_tokens(request),
+            _ => estimate::estimate_prompt_tokens(request),
         };
         let forward_chunks = async {
             // Nothing is billed for a request that never leaves the queue.
@@ -938,7 +938,7 @@ impl<'r> FailoverRunner<'r> {
     /// keeps one user's prompts from opening the circuit breaker for everyone.
     async fn probe_backend_with_test_prompt(&self, backend_index: usize) -> BackendHealthSignal {
         let Ok(request) =
-            InferenceRequest::health_check_request(self.request.model.clone(), self.request.kind)
+            InferenceRequest::health_check_request(self.request.model.clone(), self.request.kind())
         else {
             return BackendHealthSignal::None;
         };

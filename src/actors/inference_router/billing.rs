@@ -75,7 +75,7 @@ impl<'r> ProviderBill<'r> {
         let (prices, model) = (&server.prices, request.model.as_deref().unwrap_or_default());
         let is_unlimited =
             request.is_max_tokens_implicit && server.forwarded_apis != [Api::Messages];
-        let output_max = match request.kind.is_embedding_or_rerank() {
+        let output_max = match request.kind().is_embedding_or_rerank() {
             true => 0,
             false if is_unlimited => UNLIMITED_TOKENS.max(request.max_tokens as u64),
             false => request.max_tokens as u64,

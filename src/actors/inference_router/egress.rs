@@ -178,7 +178,7 @@ impl RouterService {
                 unrestored_calls: 0,
             },
             restore_tools: &config.restore_tools,
-            is_json: request.kind == InferenceRequestKind::Decision
+            is_json: request.kind() == InferenceRequestKind::Decision
                 || matches!(
                     request.format.as_deref(),
                     Some(
@@ -198,7 +198,7 @@ impl RouterService {
             || self.model_lists.has_external_model();
         has_external
             && rules.redaction.mode != RedactionMode::Allow
-            && request.kind == InferenceRequestKind::Chat
+            && request.kind() == InferenceRequestKind::Chat
             && !request.is_from_peer
     }
 }

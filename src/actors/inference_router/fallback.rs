@@ -72,7 +72,7 @@ impl ConversationModels {
 
     /// Returns the keys of a conversation at the last answer in `request`.
     fn keys_of(&self, conversation_key: u64, request: &InferenceRequest) -> Vec<u64> {
-        match request.history.iter().rfind(|it| it.role() == Role::Assistant) {
+        match request.task.history().iter().rfind(|it| it.role() == Role::Assistant) {
             Some(answer) => self.keys_after(conversation_key, answer.text(), answer.tool_calls()),
             None => vec![conversation_key],
         }
@@ -259,7 +259,7 @@ impl RouterService {
             let models = &self.conversation_models;
             let key = || models.hasher.hash_one((&request.cache_salt, conversation, name));
             conversation_key = (alias.models.len() > 1).then(key);
-            if conversation_key.is_some() && request.kind.is_embedding_or_rerank() {
+            if conversation_key.is_some() && request.kind().is_embedding_or_rerank() {
                 let reason = format!(
                     "{name} is a fallback chain, and the vectors and scores of different models cannot be compared; name one model"
                 );

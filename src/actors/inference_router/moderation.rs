@@ -6,8 +6,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::inference::affinity::ConversationPrefixHash;
-use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{InferenceError, InferenceRequest};
 use bizra_gates::constitution::document::Enforcement;
 use bizra_gates::gate::GateCheckReceipt;
@@ -145,8 +145,7 @@ impl RouterService {
             return Ok(cached.clone());
         }
         let raw = RawInferenceRequest {
-            prompt,
-            kind: InferenceRequestKind::Decision,
+            task: Task::Decision(prompt),
             never_external: caller.0.never_external,
             model: Some(model.to_owned()),
             ..RawInferenceRequest::default()

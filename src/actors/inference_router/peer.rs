@@ -116,7 +116,7 @@ pub(super) async fn generate(
     let unsupported_fields = [
         ("images", request.has_images()),
         ("logprobs", request.logprobs.is_some()),
-        ("questions", request.kind == InferenceRequestKind::Decision),
+        ("questions", request.kind() == InferenceRequestKind::Decision),
     ];
     if let Some((field, _)) = unsupported_fields.into_iter().find(|(_, is_used)| *is_used) {
         let reason = format!("{}: requests with {field} are not sent to other nodes", peer.name);
@@ -235,7 +235,7 @@ pub(super) async fn generate(
     })?;
     let duration = started_at.elapsed();
     let is_from_engine = payload.tier.as_deref() == Some(Tier::Edge.as_str());
-    let is_sampled = !request.kind.is_embedding_or_rerank();
+    let is_sampled = !request.kind().is_embedding_or_rerank();
     let mut generated = GenerationResult {
         reasoning,
         vectors,

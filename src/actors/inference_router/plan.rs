@@ -130,7 +130,7 @@ impl RouterService {
                 .unwrap_or_else(|| self.unknown_model_error(request, &models, &verdicts)));
         }
         // No affinity for a first turn: it goes to any free backend, however often it was sent before.
-        let conversation = Some(conversation).filter(|_| !request.history.is_empty());
+        let conversation = Some(conversation).filter(|_| !request.task.history().is_empty());
         let loads = self.pool.backend_loads(model, conversation);
         let to_candidate = |index: &usize| RouteCandidate {
             tier: scopes[*index].tier,
@@ -218,7 +218,7 @@ impl RouterService {
         let mut models: Vec<ModelInfo> = offers.flat_map(|(models, _)| models).collect();
         self.accounts.retain_allowed_models(client, &mut models);
         models.retain(|it| {
-            it.request_kinds.contains(&request.kind)
+            it.request_kinds.contains(&request.kind())
                 && request.tier.is_none_or(|tier| tier == it.tier)
         });
         let is_eligible = |model: &&ModelInfo| {
@@ -233,7 +233,7 @@ impl RouterService {
             Some(it) => format!("request the model {} to use another machine, or ", it.name),
             None => String::new(),
         };
-        let (kind, name) = match request.kind {
+        let (kind, name) = match request.kind() {
             InferenceRequestKind::Embedding => ("embedding", "all-minilm"),
             InferenceRequestKind::Rerank => ("rerank", "ms-marco-minilm"),
             _ => ("fill-in-the-middle", "qwen2.5-coder:1.5b"),

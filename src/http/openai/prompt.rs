@@ -2,8 +2,9 @@
 
 use bizra_api::parameters::GenerationParameters;
 use bizra_api::schema::AnyJson;
-use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::Role;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_protocol::opaque::ReasoningState;
 use serde::Deserialize;
 use serde_json::Value;
@@ -299,13 +300,11 @@ impl TextCompletionPrompt {
                 return Err(invalid_field("prompt", error));
             }
         };
-        let suffix = self.suffix.filter(|suffix| !suffix.is_empty());
-        let kind = if suffix.is_some() {
-            InferenceRequestKind::Infill
-        } else {
-            InferenceRequestKind::Completion
+        let task = match self.suffix.filter(|suffix| !suffix.is_empty()) {
+            Some(suffix) => Task::Infill { prompt, suffix },
+            None => Task::Completion(prompt),
         };
-        Ok(RawInferenceRequest { prompt, suffix, kind, ..RawInferenceRequest::default() })
+        Ok(RawInferenceRequest { task, ..RawInferenceRequest::default() })
     }
 }
 
@@ -342,7 +341,7 @@ mod tests {
             {"role": "user", "content": "Why?", "name": "ann"},
         ]))
         .unwrap();
-        assert_eq!(raw.system.as_deref(), Some("Be brief.\n\nBe kind."));
+        assert_eq!(raw.task.system(), Some("Be brief.\n\nBe kind."));
         let history = [
             ChatMessage::user("What?\nWhere?"),
             ChatMessage::assistant(""),
@@ -350,8 +349,8 @@ mod tests {
             ChatMessage::assistant("Never."),
             ChatMessage::system("Be quick."),
         ];
-        assert_eq!(raw.history, history);
-        assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("Why?", Role::User));
+        assert_eq!(raw.task.history(), history);
+        assert_eq!((raw.task.prompt(), raw.task.prompt_role()), ("Why?", Role::User));
     }
 
     #[test]
@@ -359,8 +358,8 @@ mod tests {
         let user = json!({"role": "user", "content": "a"});
         for (last, role) in [("assistant", Role::Assistant), ("developer", Role::System)] {
             let raw = parse_messages(json!([user, {"role": last, "content": "b"}])).unwrap();
-            assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("b", role));
-            assert_eq!(raw.history, [ChatMessage::user("a")]);
+            assert_eq!((raw.task.prompt(), raw.task.prompt_role()), ("b", role));
+            assert_eq!(raw.task.history(), [ChatMessage::user("a")]);
         }
     }
 
@@ -373,22 +372,22 @@ mod tests {
         ]);
         let image = Image::parse(url).unwrap();
         let raw = parse_messages(json!([{ "role": "user", "content": parts }])).unwrap();
-        assert_eq!((raw.prompt.as_str(), &raw.images), ("What is this?", &vec![image.clone()]));
+        assert_eq!(
+            raw.task.chat_messages(),
+            [ChatMessage::user("What is this?").with_images(vec![image.clone()])]
+        );
         let with_follow_up =
             json!([{ "role": "user", "content": parts }, { "role": "user", "content": "a" }]);
-        assert_eq!(parse_messages(with_follow_up).unwrap().history[0].images(), [image]);
+        assert_eq!(parse_messages(with_follow_up).unwrap().task.history()[0].images(), [image]);
     }
 
     #[test]
     fn last_system_message_is_the_prompt_without_a_user_message() {
         let system = |text: &str| json!({"role": "system", "content": text});
         let raw = parse_messages(json!([system("Tell a joke.")])).unwrap();
-        assert_eq!((raw.prompt.as_str(), raw.system), ("Tell a joke.", None));
+        assert_eq!((raw.task.prompt(), raw.task.system()), ("Tell a joke.", None));
         let raw = parse_messages(json!([system("Be brief."), system("Tell a joke.")])).unwrap();
-        assert_eq!(
-            (raw.prompt.as_str(), raw.system.as_deref()),
-            ("Tell a joke.", Some("Be brief."))
-        );
+        assert_eq!((raw.task.prompt(), raw.task.system()), ("Tell a joke.", Some("Be brief.")));
     }
 
     #[test]
@@ -425,7 +424,7 @@ mod tests {
         };
         for prompt in [json!("Once"), json!(["Once"])] {
             let raw = parse(prompt).unwrap();
-            assert_eq!((raw.prompt.as_str(), raw.kind), ("Once", InferenceRequestKind::Completion));
+            assert_eq!(raw.task, Task::Completion("Once".into()));
         }
         for prompt in [json!(null), json!(["a", "b"]), json!([1, 2]), json!([[1]]), json!([])] {
             assert_eq!(parse(prompt).unwrap_err().details(), Some("$.prompt"));

@@ -1078,14 +1078,21 @@ mod tests {
             "text": { "format": { "type": "json_object" } },
         }))
         .unwrap();
-        assert_eq!(raw.system.as_deref(), Some("Be brief."));
-        let messages: Vec<_> =
-            raw.history.iter().map(|it| (it.role(), it.text(), it.tool_calls().len())).collect();
+        assert_eq!(raw.task.system(), Some("Be brief."));
+        let messages: Vec<_> = raw
+            .task
+            .history()
+            .iter()
+            .map(|it| (it.role(), it.text(), it.tool_calls().len()))
+            .collect();
         assert_eq!(
             messages,
             [(Role::User, "Add.", 0), (Role::Assistant, "I add.", 2), (Role::Tool, "3", 0)]
         );
-        assert_eq!((raw.prompt.as_str(), raw.call_id.as_deref()), ("4", Some("2")));
+        assert_eq!(
+            (raw.task.prompt(), raw.task.messages().last().unwrap().call_id),
+            ("4", Some("2"))
+        );
         let tools: Vec<_> = raw.tools.iter().map(|tool| tool.name.as_str()).collect();
         assert_eq!(
             (tools, raw.tool_choice),

@@ -272,12 +272,12 @@ async fn request_parameters_reach_the_node_unchanged() {
     };
     assert_eq!((&request.sampling, request.reasoning_effort), (&sampling, Some("low")));
     assert_eq!(
-        (request.model.as_deref(), request.kind),
+        (request.model.as_deref(), request.kind()),
         (Some("scripted"), InferenceRequestKind::Chat)
     );
     assert_eq!(request.tier, Some("local".parse().unwrap()));
     assert_eq!(
-        (requests[1].kind, requests[1].prompt.as_str(), requests[1].max_tokens),
+        (requests[1].kind(), requests[1].task.prompt(), requests[1].max_tokens),
         (InferenceRequestKind::Completion, "count", 32_768)
     );
     assert_eq!(

@@ -92,7 +92,7 @@ impl Actor for PromptScriptedActor {
         }
         let cancelled = self.cancelled.clone();
         context.spawn(async move {
-            generate(&request.prompt, request_id, progress, reply, &cancelled).await
+            generate(request.task.prompt(), request_id, progress, reply, &cancelled).await
         });
         Ok(())
     }

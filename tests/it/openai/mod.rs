@@ -10,9 +10,10 @@ use bizra_backends::model_server::{ModelServer, ServerKind};
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
 use bizra_config::{ModelServerApiKey, ModelServerConfig};
 use bizra_domain::inference::answer::ServerError;
-use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::ChatMessage;
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{AnswerChunk, BackendError, FinishReason, Tier, TimeoutStage};
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::supervisor::InjectableFault;
@@ -69,7 +70,7 @@ async fn all_request_parameters_and_the_api_key_are_forwarded() {
     mock.script(Script::Stream(vec![text_chunk("a"), finish("stop"), done()]));
     let (_root, addr) = start(&mock).await;
     let raw = RawInferenceRequest {
-        system: Some("be brief".into()),
+        task: Task::from_system_and_prompt(Some("be brief".into()), "why?"),
         max_tokens: Some(7),
         temperature: Some(0.5),
         top_p: Some(0.25),
@@ -116,8 +117,7 @@ async fn optional_parameters_that_a_server_rejects_are_dropped() {
     let prefill_request = RawInferenceRequest {
         max_tokens: Some(32_000),
         reasoning_effort: Some("high".into()),
-        prompt_role: Role::Assistant,
-        history: vec![ChatMessage::user("why?")],
+        task: Task::Chat(vec![ChatMessage::user("why?"), ChatMessage::assistant("why?")]),
         ..raw_request()
     };
     let generated = call_generate(&addr, prefill_request, None).await.unwrap();
@@ -151,8 +151,12 @@ async fn images_are_sent_and_reasoning_and_the_stop_string_come_back() {
     mock.script(Script::Stream(vec![reasoning, text_chunk("a cat"), end, done()]));
     let (_root, addr) = start(&mock).await;
     let url = "data:image/png;base64,iVBORw0KGgo=";
-    let image_request =
-        RawInferenceRequest { images: vec![Image::parse(url).unwrap()], ..raw_request() };
+    let image_request = RawInferenceRequest {
+        task: Task::Chat(vec![
+            ChatMessage::user("why?").with_images(vec![Image::parse(url).unwrap()]),
+        ]),
+        ..raw_request()
+    };
     let (sender, mut receiver) = mpsc::channel(8);
     let generated = call_generate(&addr, image_request.clone(), Some(sender)).await.unwrap();
     assert_eq!((&*generated.reasoning, &*generated.text), ("hm", "a cat"));
@@ -177,9 +181,9 @@ async fn images_are_sent_and_reasoning_and_the_stop_string_come_back() {
     let logprobs_request = RawInferenceRequest { top_logprobs: Some(0), ..raw_request() };
     let error = call_generate(&addr, logprobs_request.clone(), None).await.unwrap_err();
     assert!(matches!(error, BackendError::Unsupported { field: "logprobs", .. }), "{error}");
-    let kind = InferenceRequestKind::Completion;
+    let task = Task::Completion("why?".into());
     let prompt_logprobs_request =
-        RawInferenceRequest { has_prompt_logprobs: true, kind, ..logprobs_request };
+        RawInferenceRequest { has_prompt_logprobs: true, task, ..logprobs_request };
     let error = call_generate(&addr, prompt_logprobs_request, None).await.unwrap_err();
     assert!(matches!(error, BackendError::Unsupported { field: "echo", .. }), "{error}");
 }
@@ -192,8 +196,7 @@ async fn typed_questions_need_a_decision_model() {
     let (_root, addr) = start(&mock).await;
     let prompt = r#"{"state":"s","questions":{"b":{"type":"noul"},"a":{"type":"noul"}}}"#;
     let request = RawInferenceRequest {
-        prompt: prompt.into(),
-        kind: InferenceRequestKind::Decision,
+        task: Task::Decision(prompt.into()),
         ..RawInferenceRequest::default()
     };
     // The response format of llama.cpp.

@@ -1,6 +1,7 @@
 //! Tests of the edge backend through its actor address.
 
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{BackendError, GenerationResult};
 use bizra_engine::generate::GenerateLimits as EngineLimits;
 use bizra_omega::actors::backend::edge::EdgeBackend;
@@ -51,13 +52,16 @@ async fn a_missing_model_is_reported_with_its_path_and_the_fix() {
 #[tokio::test]
 async fn an_answer_is_limited_by_the_context_window() {
     let (_root, addr) = start_edge(None).await;
-    let long =
-        RawInferenceRequest { prompt: "the rain in the barn ".repeat(40), ..raw_request(None) };
+    let long = RawInferenceRequest {
+        task: Task::from_prompt("the rain in the barn ".repeat(40)),
+        ..raw_request(None)
+    };
     for max_tokens in [None, Some(1024), Some(-1)] {
         let generated =
             generate(&addr, RawInferenceRequest { max_tokens, ..long.clone() }).await.unwrap();
         assert!(generated.prompt_tokens + generated.completion_tokens <= 512);
     }
-    let full = RawInferenceRequest { prompt: long.prompt.repeat(4), ..long };
+    let full =
+        RawInferenceRequest { task: Task::from_prompt(long.task.prompt().repeat(4)), ..long };
     assert!(matches!(generate(&addr, full).await, Err(BackendError::TooLong { .. })));
 }

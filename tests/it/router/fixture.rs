@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceError, ModelInfo, Tier,
 };
@@ -279,8 +280,7 @@ pub(crate) fn model_info(backend: &str, tier: Tier, is_available: bool) -> Model
 pub(crate) fn raw_request(tier: Option<&str>) -> RawInferenceRequest {
     let tier = tier.map(str::to_owned);
     RawInferenceRequest {
-        prompt: "why?".into(),
-        system: Some("be brief".into()),
+        task: Task::from_system_and_prompt(Some("be brief".into()), "why?"),
         tier,
         ..Default::default()
     }

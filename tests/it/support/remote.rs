@@ -3,6 +3,7 @@
 use bizra_backends::model_server::{ModelServer, ServerKind};
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, ModelInfo, Tier};
 use bizra_omega::actors::backend::remote::{RemoteBackend, RemoteBackendSettings};
 use bizra_omega::messages::addr::{Addr, Deadline};
@@ -46,7 +47,7 @@ pub(crate) async fn start_remote_backend(
 }
 
 pub(crate) fn raw_request() -> RawInferenceRequest {
-    RawInferenceRequest { prompt: "why?".into(), ..RawInferenceRequest::default() }
+    RawInferenceRequest { task: Task::from_prompt("why?"), ..RawInferenceRequest::default() }
 }
 
 pub(crate) async fn call_generate(

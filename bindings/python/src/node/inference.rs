@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use bizra_omega::domain::inference::request::RawInferenceRequest;
+use bizra_omega::domain::inference::task::Task;
 use bizra_omega::domain::inference::{AnswerChunk, InferenceRequest, Tier};
 use bizra_omega::domain::rate::ClientIdentity;
 use bizra_omega::messages::inference_router::{self as router, GenerationProgress};
@@ -108,8 +109,7 @@ impl PyInferenceHandle {
         let raw = RawInferenceRequest {
             max_tokens: extract_i64("max_tokens", args.max_tokens.as_ref())?,
             seed: extract_i64("seed", args.seed.as_ref())?,
-            prompt: args.prompt,
-            system: args.system,
+            task: Task::from_system_and_prompt(args.system, args.prompt),
             temperature: args.temperature,
             top_p: args.top_p,
             top_k: extract_i64("top_k", args.top_k.as_ref())?,

@@ -23,7 +23,7 @@ use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, Serve
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role, join_message_texts};
 use bizra_domain::inference::schema::rewrite_schema_for_llama_cpp;
-use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::{StructuredOutputFormat, rebase_schema_refs};
 use bizra_domain::inference::{
@@ -531,14 +531,15 @@ impl LlamaServer {
         now: Timestamp,
     ) -> Result<PreparedRequest, ServerError> {
         let complete = |end| OpenAiStream::Complete(vec![GenerationEvent::End(end)]);
-        if request.kind == InferenceRequestKind::Decision {
-            let questions = self.escaper.escape(&request.prompt).unwrap_or(request.prompt.clone());
+        if let Task::Decision(questions) = &*request.task {
+            let questions = self.escaper.escape(questions).unwrap_or_else(|| questions.clone());
             let send = async move |server: Arc<Self>, _, _| {
                 server.client.query_decision_model("", &questions).await
             };
             return Ok(PreparedRequest::without_cache(self.starter(None, send)));
         }
-        if let Some(task) = EmbedOrRerankInput::from_request(request) {
+        if let Task::EmbedOrRerank(task) = &*request.task {
+            let task = task.clone();
             let send = async move |server: Arc<Self>, _, _| {
                 server.embed_or_rerank(task).await.map(complete)
             };
@@ -661,10 +662,9 @@ impl LlamaServer {
         let structured_request = request.required_tool_call_to_structured_output();
         let is_tool_call = structured_request.is_some();
         request = structured_request.unwrap_or(request);
-        if request.kind == InferenceRequestKind::Chat && !self.has_template {
+        if request.kind() == InferenceRequestKind::Chat && !self.has_template {
             let text = join_message_texts(request.messages());
-            request.prompt = self.escaper.escape(&text).unwrap_or(text);
-            request.kind = InferenceRequestKind::Completion;
+            request.task = Arc::new(Task::Completion(self.escaper.escape(&text).unwrap_or(text)));
         }
         if let Some(prefix) = &mut request.prefix
             && let Some(escaped) = self.escaper.escape(&prefix.text)
@@ -687,7 +687,7 @@ impl LlamaServer {
         // Request an event per prefill batch, so that silence means a stall.
         body.insert("return_progress".to_owned(), true.into());
         let stop = self.client.take_stop_strings(&request, &mut body);
-        if request.kind == InferenceRequestKind::Completion {
+        if request.kind() == InferenceRequestKind::Completion {
             let postprocess = ResponsePostprocessOptions {
                 is_tool_call,
                 records_tokens: request.format.is_some(),
@@ -707,8 +707,10 @@ impl LlamaServer {
         for key in ["messages", "tools", TEMPLATE_KWARGS_FIELD] {
             body.get_mut(key).into_iter().for_each(|value| self.escaper.escape_json(value));
         }
-        let prefill = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
-        let prefill = prefill.map(|text| self.escaper.escape(&text).unwrap_or(text));
+        let prefill =
+            (request.task.prompt_role() == Role::Assistant).then(|| request.task.prompt());
+        let prefill =
+            prefill.map(|text| self.escaper.escape(text).unwrap_or_else(|| text.to_owned()));
         Ok((
             InferenceRequestKind::Chat,
             body,

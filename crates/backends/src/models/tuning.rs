@@ -11,8 +11,8 @@ use std::{fs, io};
 use bizra_config::{Config, SpeculativeDecoding};
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
-use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::task::Task;
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::ModelSource;
 use bizra_os::private_file;
@@ -163,8 +163,7 @@ pub async fn measure_prefill_and_decode_times<
     start: impl FnOnce(InferenceRequest) -> F,
 ) -> Result<EngineTokenTimings, ServerError> {
     let raw = RawInferenceRequest {
-        prompt: code_edit_benchmark_prompt(0..2),
-        kind: InferenceRequestKind::Completion,
+        task: Task::Completion(code_edit_benchmark_prompt(0..2)),
         max_tokens: Some(TIMED_TOKENS),
         temperature: Some(0.0),
         ..RawInferenceRequest::default()
@@ -262,8 +261,7 @@ async fn measure_speedup(
         let build_request = |tokens| {
             let prompt = code_edit_benchmark_prompt(10 * round..10 * round + 10);
             RawInferenceRequest {
-                prompt,
-                kind: InferenceRequestKind::Completion,
+                task: Task::Completion(prompt),
                 max_tokens: Some(tokens),
                 temperature: Some(0.0),
                 ..RawInferenceRequest::default()

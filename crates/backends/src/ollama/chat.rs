@@ -128,10 +128,10 @@ pub(super) const THINK_FIELD: &str = "think";
 
 /// Builds the JSON request body.
 pub(super) fn request_body(model: &str, request: &InferenceRequest) -> Value {
-    let mut body = match request.kind {
+    let mut body = match request.kind() {
         // Built by hand: the messages of ollama-rs 0.3 cannot name the tool call that a result belongs to.
         InferenceRequestKind::Chat => {
-            let calls = || request.history.iter().flat_map(ChatMessage::tool_calls);
+            let calls = || request.task.history().iter().flat_map(ChatMessage::tool_calls);
             let tool_name = |id: &str| calls().find(|call| call.id == id).map(|call| &call.name);
             let messages = request.messages().map(|source| {
                 let mut message = json!({ "role": source.role.as_str(), "content": source.text });
@@ -154,12 +154,12 @@ pub(super) fn request_body(model: &str, request: &InferenceRequest) -> Value {
         }
         // The model's template has the fill-in-the-middle tokens, but is applied only if the suffix is not empty.
         InferenceRequestKind::Infill => {
-            let suffix = request.suffix.as_deref().filter(|it| !it.is_empty()).unwrap_or("\n");
-            json!({ "model": model, "prompt": request.prompt, "suffix": suffix })
+            let suffix = request.task.suffix().filter(|it| !it.is_empty()).unwrap_or("\n");
+            json!({ "model": model, "prompt": request.task.prompt(), "suffix": suffix })
         }
         // Raw mode: no template is applied.
         _ => {
-            let prompt = request.prompt.as_str();
+            let prompt = request.task.prompt();
             json!(GenerationRequest::new(model.to_owned(), prompt).raw(true))
         }
     };

@@ -629,19 +629,19 @@ pub(crate) fn request_body(
     if !(is_provider && request.is_max_tokens_implicit) {
         set("max_tokens", request.max_tokens.into());
     }
-    match request.kind {
+    match request.kind() {
         InferenceRequestKind::Chat => {
             set("messages", request.messages().map(|it| message_json(it, is_llama_cpp)).collect());
-            if request.prompt_role == Role::Assistant && !is_provider {
+            if request.task.prompt_role() == Role::Assistant && !is_provider {
                 // vLLM and llama.cpp need these flags to continue an assistant prefill.
                 set("continue_final_message", true.into());
                 set("add_generation_prompt", false.into());
             }
         }
-        _ => _ = set("prompt", json!(request.prompt)),
+        _ => _ = set("prompt", request.task.prompt().into()),
     }
-    if let Some(suffix) = &request.suffix {
-        set("suffix", suffix.as_str().into());
+    if let Some(suffix) = request.task.suffix() {
+        set("suffix", suffix.into());
     }
     if let Some(temperature) = sampling.temperature {
         set("temperature", temperature.into());
@@ -665,7 +665,7 @@ pub(crate) fn request_body(
     if let Some(logprobs) = request.logprobs {
         // llama.cpp returns no log probabilities if zero alternatives are requested.
         let top = logprobs.top.max(1).into();
-        match request.kind {
+        match request.kind() {
             InferenceRequestKind::Chat => {
                 set("logprobs", true.into());
                 set("top_logprobs", top);
@@ -676,7 +676,7 @@ pub(crate) fn request_body(
     if let Some(effort) = request.reasoning_effort {
         set("reasoning_effort", effort.into());
         // Most templates switch reasoning by this variable, and not every server derives it from the effort.
-        if request.kind == InferenceRequestKind::Chat
+        if request.kind() == InferenceRequestKind::Chat
             && (is_llama_cpp || effort == "none" && !is_provider)
         {
             let mut arguments = json!({ "enable_thinking": effort != "none" });
@@ -711,7 +711,7 @@ pub(crate) fn request_body(
                 _ => (json!({ "type": "json_object" }), &any_object),
             };
             set("response_format", response_format);
-            if request.kind == InferenceRequestKind::Completion {
+            if request.kind() == InferenceRequestKind::Completion {
                 // For text completions, llama.cpp's server reads `json_schema` and ignores `response_format`.
                 set("json_schema", schema.clone());
             }

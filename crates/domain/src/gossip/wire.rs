@@ -355,6 +355,7 @@ mod tests {
     use super::*;
     use crate::inference::conversation::ChatMessage;
     use crate::inference::request::RequestLimits;
+    use crate::inference::task::Task;
     use crate::inference::tools::{StructuredOutputFormat, Tool, ToolChoice};
 
     #[test]
@@ -381,9 +382,12 @@ mod tests {
         let tool =
             Tool { name: "add".into(), description: None, parameters: serde_json::json!({}) };
         let raw = RawInferenceRequest {
-            prompt: "why?".into(),
-            system: Some("be brief".into()),
-            history: vec![ChatMessage::user("what?"), ChatMessage::assistant("that.")],
+            task: Task::Chat(vec![
+                ChatMessage::system("be brief"),
+                ChatMessage::user("what?"),
+                ChatMessage::assistant("that."),
+                ChatMessage::user("why?"),
+            ]),
             tools: vec![tool],
             tool_choice: ToolChoice::Named("add".into()),
             format: Some(StructuredOutputFormat::JsonObject),

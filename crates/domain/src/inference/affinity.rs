@@ -17,11 +17,11 @@ pub struct ConversationPrefixHash(u64);
 impl ConversationPrefixHash {
     /// Hashes the system prompt, the tool names and the first message.
     pub fn from_request(request: &InferenceRequest) -> Self {
-        let first = request.history.first().map_or(request.prompt.as_str(), ChatMessage::text);
+        let first = request.task.history().first().map_or(request.task.prompt(), ChatMessage::text);
         let tools: Vec<_> =
             request.tools.iter().flat_map(|it| &it.tools).map(|it| &it.name).collect();
         let mut hasher = DefaultHasher::new();
-        (&request.system, tools, first).hash(&mut hasher);
+        (request.task.system(), tools, first).hash(&mut hasher);
         Self(hasher.finish())
     }
 }

@@ -97,21 +97,22 @@ impl AccountAnalysisCache<'_> {
                 }
             }
             if !messages.is_empty() {
-                let is_scored = name == "input" && request.prompt.len() <= SCORED_PROMPT_BYTES_MAX;
+                let is_scored =
+                    name == "input" && request.task.prompt().len() <= SCORED_PROMPT_BYTES_MAX;
                 gate_inputs.push((name, GateInput::from_messages(messages, !is_scored)));
             }
         };
 
         // Embedding and rerank inputs are data: no model follows them, and nothing is generated from them.
-        let is_data = request.kind.is_embedding_or_rerank();
+        let is_data = request.kind().is_embedding_or_rerank();
         if !is_data {
-            add_part("input", &mut [request.prompt.as_str()].into_iter(), true);
+            add_part("input", &mut [request.task.prompt()].into_iter(), true);
         }
-        add_part("suffix", &mut request.suffix.as_deref().into_iter(), true);
+        add_part("suffix", &mut request.task.suffix().into_iter(), true);
         let prefix = request.prefix.iter();
         add_part("prefix", &mut prefix.flat_map(|it| [&*it.reasoning, &*it.text]), false);
-        add_part("system", &mut request.system.as_deref().into_iter(), true);
-        add_part("history", &mut request.history.iter().flat_map(ChatMessage::texts), true);
+        add_part("system", &mut request.task.system().into_iter(), true);
+        add_part("history", &mut request.task.history().iter().flat_map(ChatMessage::texts), true);
         let tools = request.tools.as_ref().map(|it| it.tool_definitions_text());
         add_part("tools", &mut tools.as_deref().into_iter(), true);
         // Also checked on their own, since tool results are a prompt injection vector.
@@ -128,7 +129,8 @@ impl AccountAnalysisCache<'_> {
     /// Prepares for the gates the texts that only some backends get to see: unknown fields and reasoning state. `None`
     /// if there are none.
     pub fn unread_texts_gate_input(&self, request: &InferenceRequest) -> Option<GateInput> {
-        let states = request.history.iter().filter_map(|it| Some(it.reasoning_state()?.text()));
+        let states =
+            request.task.history().iter().filter_map(|it| Some(it.reasoning_state()?.text()));
         let extra = request.original.is_none().then(|| request.extra.text());
         let translated: Vec<String> = states.chain(extra).collect();
         let texts = request.original.iter().flat_map(|it| it.unread_texts()).chain(&translated);

@@ -174,7 +174,7 @@ impl ClaimedAnswer {
         let is_constrained = request.uses_constrained_decoding();
         Some(
             if !matches!(
-                request.kind,
+                request.kind(),
                 InferenceRequestKind::Chat | InferenceRequestKind::Completion
             ) {
                 "only chats and text completions can be checked"

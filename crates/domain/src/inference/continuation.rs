@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::inference::answer::ServerError;
 use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
+use crate::inference::task::Task;
 use crate::inference::tools::StructuredOutputFormat;
 use crate::inference::{AnswerChunk, BackendError, InferenceRequest, Tier, TimeoutStage};
 
@@ -124,7 +125,7 @@ impl InferenceRequest {
     /// end.
     pub fn expects_plain_text_output(&self) -> bool {
         let is_text =
-            self.kind != InferenceRequestKind::Decision && !self.kind.is_embedding_or_rerank();
+            self.kind() != InferenceRequestKind::Decision && !self.kind().is_embedding_or_rerank();
         self.format.is_none()
             && self.logprobs.is_none()
             && is_text
@@ -140,13 +141,13 @@ impl InferenceRequest {
         let is_grammar = matches!(self.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)))
             || self.extra.constrains_output();
         self.expects_plain_text_output()
-            || self.kind == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
+            || self.kind() == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
     }
 
     /// Whether the request generates text with random sampling, that is, its temperature is not set to 0.
     pub fn uses_random_sampling(&self) -> bool {
         let is_text =
-            self.kind != InferenceRequestKind::Decision && !self.kind.is_embedding_or_rerank();
+            self.kind() != InferenceRequestKind::Decision && !self.kind().is_embedding_or_rerank();
         is_text && self.sampling.temperature != Some(0.0)
     }
 
@@ -159,15 +160,15 @@ impl InferenceRequest {
     /// subtracts `prefix_tokens` from `max_tokens`.
     #[must_use]
     pub fn with_partial_answer_as_prefill(mut self, prefix_tokens: usize) -> Self {
-        let Some(prefix) = &self.prefix else { return self };
-        if self.kind == InferenceRequestKind::Chat && self.prompt_role != Role::Assistant {
-            let last = self.messages().last().map(ChatMessage::from);
-            self.history.extend(last);
-            (self.prompt, self.prompt_role) = (String::new(), Role::Assistant);
-            (self.call_id, self.images) = (None, Vec::new());
+        let Some(text) = self.prefix.as_ref().map(|it| it.text.clone()) else { return self };
+        match self.task_mut() {
+            Task::Chat(messages) => match messages.last_mut() {
+                Some(last) if last.role() == Role::Assistant => last.text_mut().push_str(&text),
+                _ => messages.push(ChatMessage::assistant(text)),
+            },
+            Task::Completion(prompt) | Task::Infill { prompt, .. } => prompt.push_str(&text),
+            Task::Decision(_) | Task::EmbedOrRerank(_) => {}
         }
-        self.prompt.push_str(&prefix.text);
-        self.estimated_prompt_tokens = None;
         self.max_tokens = self.max_tokens.saturating_sub(prefix_tokens);
         self
     }
@@ -425,7 +426,7 @@ mod tests {
     fn a_continuation_prefills_the_callers_prefix_and_what_was_sent() {
         let prefix = AnswerPrefix { text: "Well. ".into(), tokens: 2, ..AnswerPrefix::default() };
         let raw = RawInferenceRequest {
-            prompt: "why?".into(),
+            task: Task::from_prompt("why?"),
             prefix: Some(prefix),
             ..RawInferenceRequest::default()
         };
@@ -433,8 +434,8 @@ mod tests {
         let next = started_transcript(Some("1"))
             .continuation_request(&request)
             .with_partial_answer_as_prefill(3);
-        assert_eq!((next.prompt.as_str(), next.prompt_role), ("Well. So", Role::Assistant));
-        assert_eq!(next.history, [ChatMessage::user("why?")]);
+        assert_eq!((next.task.prompt(), next.task.prompt_role()), ("Well. So", Role::Assistant));
+        assert_eq!(next.task.history(), [ChatMessage::user("why?")]);
         assert_eq!((next.model.as_deref(), next.max_tokens), (Some("m"), 509));
     }
 

@@ -96,8 +96,7 @@ impl Role {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChatMessage {
     role: Role,
-    /// Text of the message. Reference-counted, because the request is cloned several times so that it can be retried.
-    text: Arc<String>,
+    text: String,
     tool_calls: Vec<ToolCall>,
     call_id: Option<String>,
     images: Vec<Image>,
@@ -154,8 +153,9 @@ impl ChatMessage {
 
     /// Appends the text, reasoning, tool calls and images of `next`. An empty line separates two texts.
     pub fn append(&mut self, next: Self) {
-        let text = Arc::make_mut(&mut self.text);
-        for (target, addition) in [(text, &*next.text), (&mut self.reasoning, &next.reasoning)] {
+        for (target, addition) in
+            [(&mut self.text, &next.text), (&mut self.reasoning, &next.reasoning)]
+        {
             if !target.is_empty() && !addition.is_empty() {
                 target.push_str(EMPTY_LINE);
             }
@@ -169,12 +169,12 @@ impl ChatMessage {
     /// Replaces the text.
     #[must_use]
     pub fn with_text(self, text: impl Into<String>) -> Self {
-        Self { text: Arc::new(text.into()), ..self }
+        Self { text: text.into(), ..self }
     }
 
     /// Calls `edit` for every text of the message; see [`InferenceRequest::for_each_outbound_text_mut`].
     pub(super) fn for_each_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
-        edit(None, Arc::make_mut(&mut self.text));
+        edit(None, &mut self.text);
         edit(None, &mut self.reasoning);
         // An edit would invalidate its signature.
         self.reasoning_state.take_if(|state| {
@@ -191,7 +191,7 @@ impl ChatMessage {
         let (tool_calls, images) = (Vec::new(), Vec::new());
         Self {
             role,
-            text: Arc::new(text.into()),
+            text: text.into(),
             tool_calls,
             call_id: None,
             images,
@@ -211,7 +211,7 @@ impl ChatMessage {
     }
 
     pub(crate) fn text_mut(&mut self) -> &mut String {
-        Arc::make_mut(&mut self.text)
+        &mut self.text
     }
 
     /// Reasoning of an assistant turn, as the client sent it back; otherwise empty.
@@ -243,13 +243,6 @@ impl ChatMessage {
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         let arguments = self.tool_calls.iter().map(|call| call.arguments.as_str());
         [self.reasoning(), self.text()].into_iter().chain(arguments)
-    }
-
-    /// Number of characters in the text, the reasoning with its state, and the tool calls.
-    pub fn char_count(&self) -> usize {
-        let calls = self.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
-        calls.chain([&*self.text, &self.reasoning]).map(|text| text.chars().count()).sum::<usize>()
-            + self.reasoning_state().map_or(0, ReasoningState::size)
     }
 }
 
@@ -311,57 +304,38 @@ impl From<ChatMessageRef<'_>> for ChatMessage {
     }
 }
 
-/// A conversation split into system prompt, history and last message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Conversation {
-    /// The leading system messages, joined by empty lines.
-    pub system: Option<String>,
-    /// Messages between the system prompt and the last message.
-    pub history: Vec<ChatMessage>,
-    /// The last message, of any role. The answer follows it, or continues it if it is the assistant's.
-    pub prompt: ChatMessage,
-}
-
-impl Conversation {
-    /// Splits messages into system prompt, history and last message; `None` if there are none.
-    ///
-    /// Trailing blank assistant messages are dropped: there is nothing to continue.
-    pub fn from_messages(mut messages: Vec<ChatMessage>) -> Option<Self> {
-        let is_blank = |it: &mut ChatMessage| {
-            it.role == Role::Assistant && it.text.trim().is_empty() && it.tool_calls.is_empty()
-        };
-        while messages.len() > 1 && messages.pop_if(is_blank).is_some() {}
-        let prompt = messages.pop()?;
-        let instructions = messages.iter().take_while(|message| message.role == Role::System);
-        let history = messages.split_off(instructions.count());
-        let system: Vec<&str> = messages.iter().map(ChatMessage::text).collect();
-        let system = (!system.is_empty()).then(|| system.join(EMPTY_LINE));
-        Some(Self { system, history, prompt })
+/// Joins the leading system messages with empty lines, and drops blank assistant messages at the end, in which there is
+/// nothing to continue. An assistant message that is left there is a prefill, and loses its reasoning.
+pub(super) fn normalize_messages(mut messages: Vec<ChatMessage>) -> Vec<ChatMessage> {
+    let is_blank = |it: &mut ChatMessage| {
+        it.role == Role::Assistant && it.text.trim().is_empty() && it.tool_calls.is_empty()
+    };
+    while messages.len() > 1 && messages.pop_if(is_blank).is_some() {}
+    let Some((last, earlier)) = messages.split_last_mut() else { return messages };
+    (last.reasoning, last.reasoning_state) = (String::new(), None);
+    let instructions = earlier.iter().take_while(|it| it.role == Role::System);
+    let texts: Vec<&str> = instructions.map(ChatMessage::text).collect();
+    if let count @ 2.. = texts.len() {
+        let system = ChatMessage::system(texts.join(EMPTY_LINE));
+        messages.splice(..count, [system]);
     }
+    messages
 }
 
 impl InferenceRequest {
-    /// Iterates over all messages in order: system prompt, history, prompt. Requests other than
-    /// [`InferenceRequestKind::Chat`] have only the prompt.
+    /// Iterates over the messages; see [`Task::messages`](super::task::Task::messages).
     pub fn messages(&self) -> impl Iterator<Item = ChatMessageRef<'_>> {
-        let system = self.system.as_deref().map(|text| ChatMessageRef::new(Role::System, text));
-        let history = self.history.iter().map(ChatMessageRef::from);
-        let call_id = self.call_id.as_deref();
-        let images = &self.images;
-        let prompt = ChatMessageRef {
-            call_id,
-            images,
-            ..ChatMessageRef::new(self.prompt_role, &self.prompt)
-        };
-        system.into_iter().chain(history).chain([prompt])
+        self.task.messages()
     }
 
     /// Removes the reasoning state for which `is_kept` is false. Returns the number of messages that lose it.
     pub fn retain_reasoning_state(&mut self, is_kept: impl Fn(&ReasoningState) -> bool) -> usize {
-        self.history
-            .iter_mut()
-            .filter_map(|it| it.reasoning_state.take_if(|it| !is_kept(it)))
-            .count()
+        // Most requests have none, and stay shared.
+        if self.messages().filter_map(|it| it.reasoning_state).all(&is_kept) {
+            return 0;
+        }
+        let messages = Arc::make_mut(&mut self.task).chat_messages_mut().iter_mut();
+        messages.filter_map(|it| it.reasoning_state.take_if(|it| !is_kept(it))).count()
     }
 
     /// Whether any message has images.
@@ -376,14 +350,11 @@ impl InferenceRequest {
         if !self.may_omit_images {
             return 0;
         }
-        self.estimated_prompt_tokens = None;
         if let Some(original) = &mut self.original {
             Arc::make_mut(original).replace_images(PLACEHOLDER);
         }
-        let history =
-            self.history.iter_mut().map(|it| (Arc::make_mut(&mut it.text), &mut it.images));
         let mut count = 0;
-        for (text, images) in history.chain([(&mut self.prompt, &mut self.images)]) {
+        for ChatMessage { text, images, .. } in self.task_mut().chat_messages_mut() {
             count += images.len();
             for _ in images.drain(..) {
                 text.extend([if text.is_empty() { "" } else { "\n" }, PLACEHOLDER]);
@@ -395,7 +366,7 @@ impl InferenceRequest {
     /// Joins the chat history into one text for the content checks (gates) to scan: each message's reasoning, text and
     /// tool call arguments, separated by empty lines. `None` if the history is empty or blank.
     pub fn history_text(&self) -> Option<String> {
-        let texts = self.history.iter().flat_map(ChatMessage::texts);
+        let texts = self.task.history().iter().flat_map(ChatMessage::texts);
         let texts: Vec<&str> = texts.filter(|text| !text.trim().is_empty()).collect();
         (!texts.is_empty()).then(|| texts.join(EMPTY_LINE))
     }
@@ -409,7 +380,7 @@ impl InferenceRequest {
     /// # Errors
     /// None in practice: strings always have a canonical form.
     pub fn history_digest(&self) -> Result<Option<Digest>, JsonError> {
-        if self.history.is_empty() {
+        if self.task.history().is_empty() {
             return Ok(None);
         }
         let turn = |turn: &ChatMessage| {
@@ -425,7 +396,8 @@ impl InferenceRequest {
             }
             json
         };
-        let turns = to_canonical_bytes(&Value::Array(self.history.iter().map(turn).collect()))?;
+        let turns =
+            to_canonical_bytes(&Value::Array(self.task.history().iter().map(turn).collect()))?;
         Ok(Some(domain_separated_digest(&[HISTORY_DOMAIN, &turns].concat())))
     }
 }
@@ -441,13 +413,10 @@ mod tests {
     use super::*;
     use crate::inference::request::{RawInferenceRequest, RequestLimits};
 
-    fn request(history: Vec<ChatMessage>) -> InferenceRequest {
-        let raw = RawInferenceRequest {
-            prompt: "and then?".into(),
-            system: Some("be brief".into()),
-            history,
-            ..RawInferenceRequest::default()
-        };
+    fn request(mut messages: Vec<ChatMessage>) -> InferenceRequest {
+        messages.insert(0, ChatMessage::system("be brief"));
+        messages.push(ChatMessage::user("and then?"));
+        let raw = RawInferenceRequest::from_messages(messages).unwrap();
         raw.validate(&RequestLimits::default()).unwrap()
     }
 
@@ -494,8 +463,9 @@ mod tests {
         let (system, user, assistant) =
             (ChatMessage::system, ChatMessage::user, ChatMessage::assistant);
         let split = |messages: &[ChatMessage]| {
-            let conversation = Conversation::from_messages(messages.to_vec()).unwrap();
-            (conversation.system, conversation.history, conversation.prompt)
+            let task = RawInferenceRequest::from_messages(messages.to_vec()).unwrap().task;
+            let last = task.chat_messages().last().unwrap().clone();
+            (task.system().map(str::to_owned), task.history().to_vec(), last)
         };
         let brief = || Some("be brief".to_owned());
         for (messages, expected) in [
@@ -518,7 +488,7 @@ mod tests {
         ] {
             assert_eq!(split(&messages), expected, "{messages:?}");
         }
-        assert_eq!(Conversation::from_messages(Vec::new()), None);
+        assert!(RawInferenceRequest::from_messages(Vec::new()).is_err());
     }
 
     #[test]

@@ -8,7 +8,8 @@ use bizra_protocol::strings::{TextPlace, edit_json_strings, edit_strings_in_seri
 use serde_json::Value;
 
 use crate::inference::InferenceRequest;
-use crate::inference::conversation::{InferenceRequestKind, Role};
+use crate::inference::conversation::Role;
+use crate::inference::task::Task;
 use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 
 /// Whether a host is on this machine or in a private network: RFC 1918, 4193 and 6598 (as Tailscale), link-local, a
@@ -181,7 +182,7 @@ impl InferenceRequest {
                 .chain(it.tool_calls.iter().map(|call| &*call.arguments))
         });
         let unread = self.original.iter().flat_map(|it| it.unread_texts()).map(String::as_str);
-        texts.chain(self.suffix.as_deref()).chain(unread).any(|text| text.contains(value))
+        texts.chain(self.task.suffix()).chain(unread).any(|text| text.contains(value))
     }
 
     /// Whether `word` is in the result of a tool, such as a file that the model has read, and not as part of a longer one.
@@ -195,10 +196,10 @@ impl InferenceRequest {
 
     /// Whether the model has had its turns to correct a blocked call.
     pub fn has_repeated_blocked_calls(&self) -> bool {
-        let turns = self.history.iter().rev().filter(|it| it.role() == Role::Assistant);
+        let turns = self.task.history().iter().rev().filter(|it| it.role() == Role::Assistant);
         let blocked = turns
             .take_while(|turn| turn.tool_calls().iter().any(|it| it.name == BLOCKED_CALL_NAME));
-        self.prompt_role == Role::Tool && blocked.count() >= BLOCKED_TURNS_MAX
+        self.task.prompt_role() == Role::Tool && blocked.count() >= BLOCKED_TURNS_MAX
     }
 
     /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON, always in the
@@ -207,19 +208,33 @@ impl InferenceRequest {
         let mut edit_at = |place, key: Option<&str>, text: &mut String| {
             edit(RequestForm::Translated, place, key, text)
         };
-        for (index, message) in self.history.iter_mut().enumerate() {
-            message
-                .for_each_text_mut(&mut |key, text| edit_at(TextPlace::Message(index), key, text));
+        let first = usize::from(self.task.system().is_some());
+        let only = TextPlace::Message(0);
+        let mut suffix = None;
+        match Arc::make_mut(&mut self.task) {
+            Task::Chat(messages) => {
+                for (index, message) in messages.iter_mut().enumerate() {
+                    let place =
+                        index.checked_sub(first).map_or(TextPlace::Field(0), TextPlace::Message);
+                    message.for_each_text_mut(&mut |key, text| edit_at(place, key, text));
+                }
+            }
+            Task::Completion(prompt) => edit_at(only, None, prompt),
+            Task::Infill { prompt, suffix: text } => {
+                edit_at(only, None, prompt);
+                suffix = Some(text);
+            }
+            Task::Decision(questions) => {
+                edit_strings_in_serialized_json(questions, &mut |key, text| {
+                    edit_at(only, key, text)
+                })
+            }
+            Task::EmbedOrRerank(input) => input
+                .query
+                .iter_mut()
+                .chain(&mut input.inputs)
+                .for_each(|text| edit_at(only, None, text)),
         }
-        let last = TextPlace::Message(self.history.len());
-        if self.kind.is_embedding_or_rerank() || self.kind == InferenceRequestKind::Decision {
-            edit_strings_in_serialized_json(&mut self.prompt, &mut |key, text| {
-                edit_at(last, key, text)
-            });
-        } else {
-            edit_at(last, None, &mut self.prompt);
-        }
-        self.system.iter_mut().for_each(|text| edit_at(TextPlace::Field(0), None, text));
         for tool in self.tools.iter_mut().flat_map(|it| &mut Arc::make_mut(it).tools) {
             tool.description.iter_mut().for_each(|text| edit_at(TextPlace::Field(1), None, text));
             edit_json_strings(None, &mut tool.parameters, &mut |key, text| {
@@ -229,8 +244,8 @@ impl InferenceRequest {
         let mut edit_other =
             |key: Option<&str>, text: &mut String| edit_at(TextPlace::Field(2), key, text);
         let prefix = self.prefix.iter_mut().flat_map(|it| [&mut it.text, &mut it.reasoning]);
-        self.suffix
-            .iter_mut()
+        suffix
+            .into_iter()
             .chain(&mut self.stop)
             .chain(prefix)
             .for_each(|text| edit_other(None, text));

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::{ChatMessage, Role};
-use crate::inference::task::EmbedOrRerankInput;
+use crate::inference::task::{EmbedOrRerankInput, Task};
 use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 
 /// Chat template overhead per message and for the generation prompt, in tokens.
@@ -25,14 +25,18 @@ pub fn estimate_prompt_tokens(request: &InferenceRequest) -> usize {
     if let Some(tokens) = request.estimated_prompt_tokens {
         return tokens;
     }
-    if let Some(task) = EmbedOrRerankInput::from_request(request) {
-        return estimate_embed_or_rerank_tokens(&task, usize::MAX);
+    if let Task::EmbedOrRerank(input) = &*request.task {
+        return estimate_embed_or_rerank_tokens(input, usize::MAX);
     }
     let tools = request.tools.as_ref().map(|tools| tools.tool_definitions_text());
-    let others =
-        [Some(&request.prompt), request.system.as_ref(), request.suffix.as_ref(), tools.as_ref()];
-    let texts = request.history.iter().flat_map(ChatMessage::texts);
-    let texts = texts.chain(others.into_iter().flatten().map(String::as_str));
+    let others = [
+        Some(request.task.prompt()),
+        request.task.system(),
+        request.task.suffix(),
+        tools.as_deref(),
+    ];
+    let texts = request.task.history().iter().flat_map(ChatMessage::texts);
+    let texts = texts.chain(others.into_iter().flatten());
     estimate_template_tokens(request) + texts.map(estimate_text_tokens).sum::<usize>()
 }
 
@@ -149,8 +153,8 @@ pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
         + read
         + other
         + attachments
-            .chain(request.history.iter().filter_map(|it| Some(it.reasoning_state()?.size())))
-            .chain(request.suffix.as_ref().map(String::len))
+            .chain(request.messages().filter_map(|it| Some(it.reasoning_state?.size())))
+            .chain(request.task.suffix().map(str::len))
             .chain(request.prefix.as_ref().map(|it| it.len()))
             .sum::<usize>()
 }

@@ -11,6 +11,7 @@ use crate::inference::continuation::AnswerOffset;
 use crate::inference::continuation::AnswerPrefix;
 use crate::inference::conversation::{ChatMessage, ChatMessageRef, InferenceRequestKind, Role};
 use crate::inference::request::{RawInferenceRequest, RequestLimits};
+use crate::inference::task::Task;
 use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
 use crate::inference::{FinishReason, GenerationResult, InferenceRequest, SamplingParams};
 
@@ -69,12 +70,15 @@ impl InferenceRequest {
             }),
             extra: self.extra.to_json(),
             grammar,
-            messages: self.messages().map(convert_message).collect(),
+            messages: match &*self.task {
+                Task::Chat(_) => self.messages().map(convert_message).collect(),
+                task => vec![QuestionMessage::new(Role::User.as_str(), task.recorded_prompt())],
+            },
             parallel_tool_calls: tools.and_then(|it| it.is_parallel),
             request_sha256: self.original.as_ref().map(|it| it.sha256().to_owned()),
             requires_tool_call: tools.is_some_and(|it| it.must_call),
             schema,
-            suffix: self.suffix.clone(),
+            suffix: self.task.suffix().map(str::to_owned),
             tools: tools.iter().flat_map(|it| &it.tools).map(convert_tool).collect(),
         }
     }
@@ -127,24 +131,24 @@ impl InferenceRequest {
     }
 
     fn request_kind_for_envelope(&self) -> Option<String> {
-        (self.kind != InferenceRequestKind::Chat).then(|| self.kind.as_str().to_owned())
+        (self.kind() != InferenceRequestKind::Chat).then(|| self.kind().as_str().to_owned())
     }
 
     /// Returns the unsalted `prompt_hash` and the other unsalted hashes of this request, as old envelopes record them.
     fn legacy_unsalted_request_hashes(&self) -> (String, Map<String, Value>) {
         let hash = |text: &str| domain_separated_digest(text.as_bytes());
         let digests = [
-            self.system.as_deref().map(hash),
+            self.task.system().map(hash),
             self.history_digest().ok().flatten(),
             self.tools.as_ref().map(|it| it.digest()),
             self.format.as_ref().map(|it| it.digest()),
-            self.suffix.as_deref().map(hash),
+            self.task.suffix().map(hash),
             self.prefix.as_ref().map(|it| it.digest()),
         ];
         let fields = UNSALTED_FIELDS.into_iter().zip(digests);
         let fields = fields.filter(|(name, digest)| digest.is_some() || *name == "system_hash");
         (
-            hash(&self.prompt).to_hex(),
+            hash(&self.task.recorded_prompt()).to_hex(),
             fields.map(|(name, digest)| (name.to_owned(), json!(digest))).collect(),
         )
     }
@@ -203,30 +207,22 @@ impl InferenceRequest {
                 parameters: parse(&it.parameters)?,
             })
         };
-        let mut history: Vec<ChatMessage> =
+        let messages =
             question.messages.iter().map(convert_message).collect::<Result<_, String>>()?;
-        let last = history.pop().ok_or("the recorded request has no messages")?;
-        // Not `from_messages`, which would join further system messages to the first.
-        let has_system = history.first().is_some_and(|it| it.role() == Role::System);
-        let system = has_system.then(|| history.remove(0).text().to_owned());
+        let kind = serde_json::from_value(json!(payload.form.as_deref().unwrap_or("chat")))
+            .map_err(|_| "unknown kind of request")?;
         let settings = payload.parameters.clone();
         // An answer that timed out is replayed only up to its length.
         let is_timed_out = payload.finish_reason.as_deref() == Some(FinishReason::Timeout.as_str());
         let max_tokens = payload.completion_tokens.filter(|_| is_timed_out).or(settings.max_tokens);
         let raw = RawInferenceRequest {
-            prompt: last.text().to_owned(),
-            prompt_role: last.role(),
-            call_id: last.tool_call_id().map(str::to_owned),
-            system,
-            history,
-            suffix: question.suffix.clone(),
+            task: Task::from_record(kind, messages, question.suffix.clone())?,
             prefix: question.answer_prefix.clone().map(|it| AnswerPrefix {
                 text: it.text,
                 reasoning: it.reasoning,
                 ..AnswerPrefix::default()
             }),
-            kind: serde_json::from_value(json!(payload.form.as_deref().unwrap_or("chat")))
-                .map_err(|_| "unknown kind of request")?,
+
             tools: question.tools.iter().map(convert_tool).collect::<Result<_, String>>()?,
             tool_choice: if question.requires_tool_call {
                 ToolChoice::Required
@@ -364,13 +360,18 @@ mod tests {
                 Ok(original.clone())
             );
             assert!(original.matches_answer_payload(&payload));
+            let with_task =
+                |task| InferenceRequest { task: std::sync::Arc::new(task), ..original.clone() };
+            let messages = original.task.chat_messages();
             for other in [
-                InferenceRequest { prompt: "4".into(), ..original.clone() },
-                InferenceRequest { system: None, ..original.clone() },
-                InferenceRequest { history: Vec::new(), ..original.clone() },
+                with_task(Task::Chat(
+                    [&messages[..3], &[ChatMessage::tool_result("c", "4")]].concat(),
+                )),
+                with_task(Task::Chat(messages[1..].to_vec())),
+                with_task(Task::Chat([&messages[..1], &messages[3..]].concat())),
                 InferenceRequest { tools: None, ..original.clone() },
                 InferenceRequest { format: None, ..original.clone() },
-                InferenceRequest { kind: InferenceRequestKind::Completion, ..original.clone() },
+                with_task(Task::Completion("3".into())),
             ] {
                 assert!(!other.matches_answer_payload(&payload), "{other:?}");
             }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::inference::continuation::AnswerPrefix;
-use crate::inference::conversation::{ChatMessage, Conversation, InferenceRequestKind, Role};
+use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role, normalize_messages};
 use crate::inference::extra::ExtraParameters;
-use crate::inference::image::Image;
+
 use crate::inference::logprobs::{LogprobsOptions, TOP_LOGPROBS_MAX};
 use crate::inference::route::PromptComplexity;
 use crate::inference::schema::{SCHEMA_NODES_MAX, exceeds_schema_size_limit};
-use crate::inference::task::{EmbedOrRerankInput, INPUTS_MAX, QUERY_BYTES_MAX};
+use crate::inference::task::{EmbedOrRerankInput, INPUTS_MAX, QUERY_BYTES_MAX, Task};
 use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCallingOptions, ToolChoice};
 use crate::inference::{InferenceRequest, ModelLoadOptions, SamplingParams, Tier, UnknownTier};
 
@@ -74,23 +74,16 @@ impl Default for RequestLimits {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RawInferenceRequest {
-    /// The last message of a chat, or the text to complete.
-    pub prompt: String,
-    /// Text that follows the part to generate, in a fill-in-the-middle request ([`InferenceRequestKind::Infill`]).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub suffix: Option<String>,
+    /// The model's input.
+    #[serde(flatten, with = "crate::inference::task::wire")]
+    pub task: Task,
     /// Already generated start of an interrupted answer, for another federation member to continue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<AnswerPrefix>,
     /// Options for loading the model.
     #[serde(skip)]
     pub load: ModelLoadOptions,
-    /// Chat role of the last message (the prompt), usually `user`.
-    pub prompt_role: Role,
-    /// Id of the tool call that the last message (`prompt`) responds to, if that is a tool result.
-    pub call_id: Option<String>,
-    /// Images attached to the prompt.
-    pub images: Vec<Image>,
+
     /// Whether images may be replaced by text notes if the model lacks vision. Set unless the user has just sent an
     /// image.
     #[serde(skip)]
@@ -101,12 +94,7 @@ pub struct RawInferenceRequest {
     /// setting.
     #[serde(skip)]
     pub memory: Option<bool>,
-    /// System prompt.
-    pub system: Option<String>,
-    /// Messages between the system prompt and the prompt, oldest first.
-    pub history: Vec<ChatMessage>,
-    /// Kind of request, such as chat, fill-in-the-middle, embedding or rerank.
-    pub kind: InferenceRequestKind,
+
     /// Tools that the model may call.
     pub tools: Vec<Tool>,
     /// Whether a tool call is required, and of which tool.
@@ -168,7 +156,7 @@ pub enum RequestError {
         /// Maximum allowed length, in characters.
         chars_max: usize,
     },
-    /// The prompt of an embedding or rerank request is not a valid [`EmbedOrRerankInput`].
+    /// An [`EmbedOrRerankInput`] exceeds its limits.
     #[error(
         "invalid embedding or rerank request: expected 1 to {INPUTS_MAX} inputs, and the query size times the number of \
          inputs must not exceed {QUERY_BYTES_MAX} bytes"
@@ -322,20 +310,12 @@ impl RawInferenceRequest {
     /// # Errors
     /// When there are no messages, or the last message calls tools whose results are missing.
     pub fn from_messages(messages: Vec<ChatMessage>) -> Result<Self, RequestError> {
-        let Conversation { system, history, prompt } =
-            Conversation::from_messages(messages).ok_or(RequestError::NoMessages)?;
-        if !prompt.tool_calls().is_empty() {
-            return Err(RequestError::MissingToolResults);
+        let messages = normalize_messages(messages);
+        match messages.last() {
+            None => Err(RequestError::NoMessages),
+            Some(last) if !last.tool_calls().is_empty() => Err(RequestError::MissingToolResults),
+            Some(_) => Ok(Self { task: Task::Chat(messages), ..Self::default() }),
         }
-        Ok(Self {
-            prompt: prompt.text().to_owned(),
-            prompt_role: prompt.role(),
-            call_id: prompt.tool_call_id().map(str::to_owned),
-            images: prompt.images().to_vec(),
-            system,
-            history,
-            ..Self::default()
-        })
     }
 
     /// Validates every field and fills in defaults.
@@ -343,62 +323,36 @@ impl RawInferenceRequest {
     /// # Errors
     /// The first invalid field.
     pub fn validate(self, limits: &RequestLimits) -> Result<InferenceRequest, RequestError> {
-        if self.kind.is_embedding_or_rerank()
-            && EmbedOrRerankInput::parse(self.kind, &self.prompt).is_none()
-        {
-            return Err(RequestError::InvalidEmbedOrRerankInput);
-        }
-        let suffix =
-            (self.kind == InferenceRequestKind::Infill).then(|| self.suffix.unwrap_or_default());
-        let mut context_texts = self
-            .history
-            .iter()
-            .map(ChatMessage::text)
-            .chain(self.system.as_deref())
-            .chain(suffix.as_deref());
-        // An empty prompt is allowed if there is other context.
-        let is_prompt_empty = self.prompt.trim().is_empty() && self.images.is_empty();
-        if is_prompt_empty && context_texts.all(|text| text.trim().is_empty()) {
-            return Err(RequestError::PromptEmpty);
+        let mut task = self.task;
+        match &task {
+            Task::EmbedOrRerank(input) if input.is_within_limits() => {}
+            Task::EmbedOrRerank(_) => return Err(RequestError::InvalidEmbedOrRerankInput),
+            task if is_blank(task) => return Err(RequestError::PromptEmpty),
+            _ => {}
         }
         let tools = validate_tools(self.tools, self.tool_choice, self.parallel_tool_calls)?;
-        let prompt_texts =
-            [Some(&self.prompt), self.system.as_ref(), suffix.as_ref()].into_iter().flatten();
-        let prompt_chars: usize = prompt_texts.map(|text| text.chars().count()).sum();
-        let prefix_chars =
-            self.prefix.iter().flat_map(|it| it.text.chars().chain(it.reasoning.chars())).count();
-        let history_chars =
-            self.history.iter().map(ChatMessage::char_count).sum::<usize>() + prefix_chars;
-        let tool_chars =
-            tools.as_ref().map_or(0, |tools| tools.tool_definitions_text().chars().count());
-        let extra_chars = self.extra.text().chars().count();
-        let (chars, chars_max) =
-            (prompt_chars + history_chars + tool_chars + extra_chars, limits.prompt_chars_max);
         // Embedding and rerank inputs are processed one by one; only the body size limits their sum.
-        if chars > chars_max && !self.kind.is_embedding_or_rerank() {
-            return Err(RequestError::PromptTooLong { chars, chars_max });
+        if !task.kind().is_embedding_or_rerank() {
+            let definitions = tools.as_ref().map(ToolCallingOptions::tool_definitions_text);
+            let extra = self.extra.text();
+            let prefix = self.prefix.iter().flat_map(|it| [&*it.text, &*it.reasoning]);
+            let others = prefix.chain(definitions.as_deref()).chain([&*extra]);
+            check_length(&task, others.collect(), limits.prompt_chars_max)?;
         }
-        if self.history.len() > HISTORY_TURNS_MAX {
-            return Err(RequestError::HistoryTooLong(self.history.len()));
+        if task.history().len() > HISTORY_TURNS_MAX {
+            return Err(RequestError::HistoryTooLong(task.history().len()));
         }
-        // Drop a blank system prompt.
-        let system = self.system.filter(|text| !text.trim().is_empty());
-        if self.kind != InferenceRequestKind::Chat {
-            let chat_only_fields = [
-                ("system", system.is_some()),
-                ("history", !self.history.is_empty()),
-                ("tools", tools.is_some()),
-                ("images", !self.images.is_empty()),
-            ];
-            if let Some((field, _)) = chat_only_fields.into_iter().find(|(_, is_set)| *is_set) {
-                return Err(RequestError::ChatOnly(field));
-            }
+        if task.system().is_some_and(|text| text.trim().is_empty()) {
+            task.set_system(None);
+        }
+        if task.kind() != InferenceRequestKind::Chat && tools.is_some() {
+            return Err(RequestError::ChatOnly("tools"));
         }
         let expected_tokens = self.expected_tokens.and_then(|tokens| usize::try_from(tokens).ok());
         let user_texts =
-            self.history.iter().filter(|turn| turn.role() == Role::User).map(ChatMessage::text);
+            task.history().iter().filter(|turn| turn.role() == Role::User).map(ChatMessage::text);
         let complexity = PromptComplexity::estimate_highest(
-            user_texts.chain([self.prompt.as_str()]),
+            user_texts.chain([task.prompt()]),
             expected_tokens.unwrap_or(0),
         );
         if let Some(reason) = self.format.as_ref().and_then(StructuredOutputFormat::schema_error) {
@@ -408,8 +362,7 @@ impl RawInferenceRequest {
         Ok(InferenceRequest {
             tools: tools.map(Arc::new),
             format: self.format.map(Box::new),
-            call_id: self.call_id,
-            images: self.images,
+            task: Arc::new(task),
             may_omit_images: self.may_omit_images,
             never_external: self.never_external,
             caller_key: None,
@@ -453,7 +406,6 @@ impl RawInferenceRequest {
             stop: validate_stop_sequences(self.stop)?,
             tier: self.tier.as_deref().map(str::parse::<Tier>).transpose()?,
             model: self.model.map(validate_model_name).transpose()?,
-            suffix,
             prefix: self.prefix.filter(|it| !it.is_empty()).map(Box::new),
             load: self.load,
             is_from_peer: false,
@@ -466,11 +418,6 @@ impl RawInferenceRequest {
             source_texts: Vec::new(),
             is_streamed: false,
             backend: None,
-            system,
-            history: self.history,
-            kind: self.kind,
-            prompt: self.prompt,
-            prompt_role: self.prompt_role,
         })
     }
 }
@@ -493,7 +440,7 @@ impl InferenceRequest {
             }
             .to_request(),
             false => RawInferenceRequest {
-                prompt,
+                task: Task::from_prompt(prompt),
                 max_tokens: Some(1),
                 ..RawInferenceRequest::default()
             },
@@ -509,19 +456,14 @@ impl From<&InferenceRequest> for RawInferenceRequest {
         let (tools, sampling) = (request.tools.as_deref(), &request.sampling);
         let must_call = tools.is_some_and(|tools| tools.must_call);
         Self {
-            prompt: request.prompt.clone(),
-            suffix: request.suffix.clone(),
+            task: Task::clone(&request.task),
             prefix: request.prefix.as_deref().cloned(),
             load: ModelLoadOptions::default(),
-            prompt_role: request.prompt_role,
-            call_id: request.call_id.clone(),
-            images: request.images.clone(),
+
             may_omit_images: false,
             never_external: request.never_external,
             memory: None,
-            system: request.system.clone(),
-            history: request.history.clone(),
-            kind: request.kind,
+
             tools: tools.map(|tools| tools.tools.clone()).unwrap_or_default(),
             tool_choice: if must_call { ToolChoice::Required } else { ToolChoice::Auto },
             parallel_tool_calls: tools.and_then(|tools| tools.is_parallel),
@@ -545,6 +487,31 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             tier: None,
             model: None,
         }
+    }
+}
+
+/// Whether a task has no text, and no image in its last message.
+fn is_blank(task: &Task) -> bool {
+    task.messages().map(|it| it.text).chain(task.suffix()).all(|text| text.trim().is_empty())
+        && task.chat_messages().last().is_none_or(|it| it.images().is_empty())
+}
+
+/// Checks that `task` and `other_texts` together have at most `chars_max` characters.
+fn check_length(task: &Task, other_texts: Vec<&str>, chars_max: usize) -> Result<(), RequestError> {
+    let states = task.messages().filter_map(|it| Some(it.reasoning_state?.size())).sum::<usize>();
+    let texts = || {
+        let calls =
+            task.messages().flat_map(|it| it.tool_calls).flat_map(|it| [&*it.name, &*it.arguments]);
+        let messages = task.messages().flat_map(|it| [it.text, it.reasoning]);
+        messages.chain(calls).chain(task.suffix()).chain(other_texts.iter().copied())
+    };
+    // Nearly all requests are short enough in bytes, and need not be read.
+    if states + texts().map(str::len).sum::<usize>() <= chars_max {
+        return Ok(());
+    }
+    match states + texts().map(|it| it.chars().count()).sum::<usize>() {
+        chars if chars > chars_max => Err(RequestError::PromptTooLong { chars, chars_max }),
+        _ => Ok(()),
     }
 }
 
@@ -678,11 +645,22 @@ fn validate_model_name(name: String) -> Result<String, RequestError> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use serde_json::json;
 
     use super::*;
 
     fn raw() -> RawInferenceRequest {
-        RawInferenceRequest { prompt: "why?".into(), ..RawInferenceRequest::default() }
+        with_prompt(None, "why?")
+    }
+
+    fn with_prompt(system: Option<&str>, prompt: &str) -> RawInferenceRequest {
+        let task = Task::from_system_and_prompt(system.map(str::to_owned), prompt);
+        RawInferenceRequest { task, ..RawInferenceRequest::default() }
+    }
+
+    fn with_history(mut messages: Vec<ChatMessage>, prompt: &str) -> RawInferenceRequest {
+        messages.push(ChatMessage::user(prompt));
+        RawInferenceRequest { task: Task::Chat(messages), ..RawInferenceRequest::default() }
     }
 
     fn rejected_field(raw: RawInferenceRequest) -> &'static str {
@@ -695,36 +673,26 @@ mod tests {
         assert_eq!(request.max_tokens, 512);
         assert_eq!(request.sampling.temperature, None);
         assert_eq!(request.sampling.top_p, None);
-        assert_eq!((request.tier, request.model, request.system), (None, None, None));
+        assert_eq!((request.tier, request.model, request.task.system()), (None, None, None));
     }
 
     #[test]
     fn an_empty_or_blank_prompt_is_refused() {
         for prompt in ["", " ", "\n\t", "\u{2003}\u{a0}"] {
-            assert_eq!(
-                rejected_field(RawInferenceRequest { prompt: prompt.into(), ..raw() }),
-                "prompt"
-            );
+            assert_eq!(rejected_field(with_prompt(None, prompt)), "prompt");
         }
     }
 
     #[test]
     fn empty_prompt_is_accepted_with_system_prompt_or_history() {
-        let empty = RawInferenceRequest { prompt: String::new(), ..raw() };
-        let system = Some("greet whoever comes".to_owned());
         assert!(
-            RawInferenceRequest { system, ..empty.clone() }
+            with_prompt(Some("greet whoever comes"), "")
                 .validate(&RequestLimits::default())
                 .is_ok()
         );
         let history = vec![ChatMessage::user("hi"), ChatMessage::assistant("hello")];
-        assert!(
-            RawInferenceRequest { history, ..empty.clone() }
-                .validate(&RequestLimits::default())
-                .is_ok()
-        );
-        let system = Some(" ".to_owned());
-        assert_eq!(rejected_field(RawInferenceRequest { system, ..empty }), "prompt");
+        assert!(with_history(history, "").validate(&RequestLimits::default()).is_ok());
+        assert_eq!(rejected_field(with_prompt(Some(" "), "")), "prompt");
     }
 
     #[test]
@@ -734,9 +702,9 @@ mod tests {
         assert_eq!(complexity(raw()), PromptComplexity::Simple);
         let history =
             vec![ChatMessage::user("Explain gravity."), ChatMessage::assistant("It pulls.")];
-        assert_eq!(complexity(RawInferenceRequest { history, ..raw() }), PromptComplexity::Complex);
+        assert_eq!(complexity(with_history(history, "why?")), PromptComplexity::Complex);
         let history = vec![ChatMessage::user("hi"), ChatMessage::assistant("I explain.")];
-        assert_eq!(complexity(RawInferenceRequest { history, ..raw() }), PromptComplexity::Simple);
+        assert_eq!(complexity(with_history(history, "why?")), PromptComplexity::Simple);
         let limited = RawInferenceRequest { max_tokens: Some(32_000), ..raw() };
         assert_eq!(
             complexity(limited),
@@ -755,18 +723,15 @@ mod tests {
     fn lengths_are_counted_in_characters() {
         let limits = RequestLimits { prompt_chars_max: 4, ..RequestLimits::default() };
         let prompt = "\u{1f600}\u{5b57}\u{e9}x";
-        assert!(RawInferenceRequest { prompt: prompt.into(), ..raw() }.validate(&limits).is_ok());
-        let over = RawInferenceRequest { prompt: format!("{prompt}x"), ..raw() };
+        assert!(with_prompt(None, prompt).validate(&limits).is_ok());
+        let over = with_prompt(None, &format!("{prompt}x"));
         assert_eq!(
             over.validate(&limits),
             Err(RequestError::PromptTooLong { chars: 5, chars_max: 4 })
         );
-        let over = RawInferenceRequest { system: Some("\u{5b57}".into()), ..raw() };
+        let over = with_prompt(Some("\u{5b57}"), "why?");
         assert_eq!(over.validate(&limits).unwrap_err().field(), "prompt");
-        let over = RawInferenceRequest {
-            history: vec![ChatMessage::assistant("\u{5b57}\u{e9}")],
-            ..raw()
-        };
+        let over = with_history(vec![ChatMessage::assistant("\u{5b57}\u{e9}")], "why?");
         assert_eq!(
             over.validate(&limits),
             Err(RequestError::PromptTooLong { chars: 6, chars_max: 4 })
@@ -775,23 +740,40 @@ mod tests {
 
     #[test]
     fn the_history_length_is_limited() {
-        let with_history =
-            |count| RawInferenceRequest { history: vec![ChatMessage::user(""); count], ..raw() };
-        assert!(with_history(HISTORY_TURNS_MAX).validate(&RequestLimits::default()).is_ok());
-        assert_eq!(rejected_field(with_history(HISTORY_TURNS_MAX + 1)), "history");
+        let with_turns = |count| with_history(vec![ChatMessage::user(""); count], "why?");
+        assert!(with_turns(HISTORY_TURNS_MAX).validate(&RequestLimits::default()).is_ok());
+        assert_eq!(rejected_field(with_turns(HISTORY_TURNS_MAX + 1)), "history");
     }
 
     #[test]
-    fn a_completion_has_no_system_prompt_or_history() {
-        let completion = RawInferenceRequest { kind: InferenceRequestKind::Completion, ..raw() };
-        assert!(completion.clone().validate(&RequestLimits::default()).is_ok());
-        let system =
-            |text: &str| RawInferenceRequest { system: Some(text.into()), ..completion.clone() };
-        assert_eq!(rejected_field(system("be brief")), "system");
-        assert!(system(" ").validate(&RequestLimits::default()).is_ok());
-        let history =
-            RawInferenceRequest { history: vec![ChatMessage::user("a")], ..completion.clone() };
-        assert_eq!(rejected_field(history), "history");
+    fn tasks_travel_in_the_fields_that_older_members_read() {
+        let embed = EmbedOrRerankInput { query: None, inputs: vec!["a".into()], truncate: true };
+        let chat = vec![ChatMessage::system("s"), ChatMessage::tool_result("c", "3")];
+        let inputs = r#"{"query":null,"inputs":["a"],"truncate":true}"#;
+        for (task, fields) in [
+            (
+                Task::Chat(chat),
+                json!({ "system": "s", "prompt": "3", "prompt_role": "tool", "call_id": "c" }),
+            ),
+            (Task::Completion("a".into()), json!({ "kind": "completion", "prompt": "a" })),
+            (
+                Task::Infill { prompt: "a".into(), suffix: "b".into() },
+                json!({ "kind": "infill", "prompt": "a", "suffix": "b" }),
+            ),
+            (Task::Decision("{}".into()), json!({ "kind": "decision", "prompt": "{}" })),
+            (Task::EmbedOrRerank(embed), json!({ "kind": "embedding", "prompt": inputs })),
+        ] {
+            let raw = RawInferenceRequest { task, ..raw() };
+            let sent = json!(raw);
+            assert!(fields.as_object().unwrap().iter().all(|(key, it)| sent[key] == *it), "{sent}");
+            assert_eq!(serde_json::from_value::<RawInferenceRequest>(fields).unwrap(), raw);
+        }
+        for fields in [
+            json!({ "kind": "completion", "prompt": "a", "system": "s" }),
+            json!({ "kind": "rerank", "prompt": inputs }),
+        ] {
+            assert!(serde_json::from_value::<RawInferenceRequest>(fields).is_err());
+        }
     }
 
     #[test]
@@ -947,16 +929,16 @@ mod tests {
             tier: Option<String>, model: Option<String>,
         ) {
             let limits = RequestLimits { prompt_chars_max: 20, ..RequestLimits::default() };
-            let history = turns.into_iter().map(ChatMessage::assistant).collect();
+            let history = system.map(ChatMessage::system).into_iter().chain(turns.into_iter().map(ChatMessage::assistant));
             let raw = RawInferenceRequest {
-                prompt, system, history, max_tokens, temperature, top_p, seed, stop, tier, model,
-                ..RawInferenceRequest::default()
+                max_tokens, temperature, top_p, seed, stop, tier, model,
+                ..with_history(history.collect(), &prompt)
             };
             if let Ok(request) = raw.validate(&limits) {
                 prop_assert!(request.messages().any(|it| !it.text.trim().is_empty()));
                 let chars: usize = request.messages().map(|it| it.text.chars().count()).sum();
                 prop_assert!(chars <= 20);
-                prop_assert!(request.history.len() <= HISTORY_TURNS_MAX);
+                prop_assert!(request.task.history().len() <= HISTORY_TURNS_MAX);
                 prop_assert!((1..=limits.max_tokens_max).contains(&request.max_tokens));
                 prop_assert!((0.0..=2.0).contains(&request.sampling.temperature.unwrap_or_default()));
                 prop_assert!(request.stop.len() <= STOP_STRINGS_MAX);

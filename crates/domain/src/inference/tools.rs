@@ -191,15 +191,16 @@ impl InferenceRequest {
     /// ([`ToolCall::parse_constrained_output`]).
     pub fn required_tool_call_to_structured_output(&self) -> Option<Self> {
         let tools = self.tools.as_ref().filter(|tools| tools.must_call)?;
-        let system_parts = self.system.iter().cloned().chain([tools.tool_call_instructions()]);
+        let instructions = tools.tool_call_instructions();
+        let system: Vec<&str> = self.task.system().into_iter().chain([&*instructions]).collect();
+        let mut request = self.clone();
+        request.task_mut().set_system(Some(system.join("\n\n")));
         Some(Self {
-            system: Some(system_parts.collect::<Vec<_>>().join("\n\n")),
             format: Some(Box::new(StructuredOutputFormat::JsonSchema(
                 tools.tool_call_json_schema(),
             ))),
             tools: None,
-            estimated_prompt_tokens: None,
-            ..self.clone()
+            ..request
         })
     }
 }

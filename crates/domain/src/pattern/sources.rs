@@ -112,7 +112,7 @@ impl RetrievalQuery {
                 .ceil_char_boundary(last_message.len().saturating_sub(QUERY_BYTES_MAX))..]
                 .to_owned(),
             turn_keys,
-            is_new_turn: request.prompt_role == Role::User,
+            is_new_turn: request.task.prompt_role() == Role::User,
             tokens_max: free_tokens.min(context / 2).min(TOKENS_MAX),
         })
     }
@@ -226,15 +226,11 @@ pub fn insert_retrieved_passages(request: &mut InferenceRequest, sources: &[Retr
         Arc::make_mut(&mut original).prepend_to_user_messages(&turns);
         request.original = Some(original);
     }
-    let is_prompt_from_user = request.prompt_role == Role::User;
-    let history = request.history.iter_mut().filter(|it| it.role() == Role::User);
-    let texts =
-        history.map(|it| it.text_mut()).chain(is_prompt_from_user.then_some(&mut request.prompt));
-    for (turn, text) in texts.enumerate() {
-        text.insert_str(0, &preamble(turn));
+    let messages = request.task_mut().chat_messages_mut().iter_mut();
+    for (turn, message) in messages.filter(|it| it.role() == Role::User).enumerate() {
+        message.text_mut().insert_str(0, &preamble(turn));
     }
     request.source_texts = sources.iter().map(|it| it.text.clone()).collect();
-    request.estimated_prompt_tokens = None;
 }
 
 #[cfg(test)]

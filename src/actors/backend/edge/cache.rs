@@ -616,7 +616,7 @@ impl ModelCache {
             account: request.and_then(|it| it.cache_salt.as_deref()).unwrap_or(OWNER).into(),
             weight: request.and_then(|it| it.flow.as_ref()).map_or(1, |it| it.priority),
             model: self.model_spec(model),
-            is_generation: request.is_some_and(|it| !it.kind.is_embedding_or_rerank()),
+            is_generation: request.is_some_and(|it| !it.kind().is_embedding_or_rerank()),
             // The people behind another node cannot have anything erased here.
             may_persist: request.is_some_and(|it| !it.is_from_peer),
         };

@@ -212,7 +212,7 @@ async fn typed_questions_are_forwarded_unchanged_and_answered_with_a_proof() {
     let prompt =
         r#"{"state":"s","questions":{"q":{"type":"choice","criteria":{"b":null,"a":null}}}}"#;
     assert_eq!(
-        (request.prompt.as_str(), request.kind, request.model),
+        (request.task.prompt(), request.kind(), request.model),
         (prompt, InferenceRequestKind::Decision, None)
     );
 }

@@ -8,7 +8,8 @@ use bizra_domain::inference::check::{
     CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, required_top_logit_count,
 };
 use bizra_domain::inference::continuation::AnswerPrefix;
-use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind};
+use bizra_domain::inference::task::Task;
 use bizra_engine::check::{
     RawAnswerText, SENTINEL, TeacherForcing, TokenWithText, TopTokenLogits, teacher_force_answer,
 };
@@ -202,24 +203,21 @@ fn request_with_answer_appended(
     let mut prefix = request.prefix.as_deref().cloned().unwrap_or_default();
     prefix.text += &answer.text;
     prefix.reasoning += &answer.reasoning;
-    let Some((last, others)) = answer.tool_calls.split_last() else {
+    if answer.tool_calls.is_empty() {
         return InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
-    };
+    }
     let AnswerPrefix { text, reasoning, .. } = prefix;
-    let mut history = request.history.clone();
-    history.extend(request.messages().last().map(ChatMessage::from));
-    history.push(
+    let mut messages = request.task.chat_messages().to_vec();
+    messages.push(
         ChatMessage::assistant(text)
             .with_reasoning(reasoning)
             .with_tool_calls(answer.tool_calls.clone()),
     );
-    history.extend(others.iter().map(|it| ChatMessage::tool_result(&it.id, TOOL_RESULT_MARKER)));
-    let (prompt, call_id) = (TOOL_RESULT_MARKER.to_owned(), Some(last.id.clone()));
+    messages.extend(
+        answer.tool_calls.iter().map(|it| ChatMessage::tool_result(&it.id, TOOL_RESULT_MARKER)),
+    );
     InferenceRequest {
-        history,
-        prompt,
-        prompt_role: Role::Tool,
-        call_id,
+        task: Task::Chat(messages).into(),
         prefix: None,
         estimated_prompt_tokens: None,
         ..request.clone()
