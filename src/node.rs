@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_backends::models::ModelStore;
 use bizra_cluster::ConnectionSettings;
 use bizra_config::Config;
 use bizra_domain::embedding::ngram::NgramEmbedder;
@@ -17,6 +16,7 @@ use bizra_domain::inference::Tier;
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::generate::GenerateLimits;
 use bizra_gates::constitution::Constitution;
+use bizra_models::ModelStore;
 use bizra_os::machine::available_disk_bytes;
 use bizra_os::{clock, process};
 use bizra_p2p::link::PeerRoutingEntry;

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
+use bizra_models::ModelStore;
 use bizra_p2p::link::PeerRoutingEntry;
 use bizra_p2p::membership::MembershipWatchSender;
 use bizra_store::Store;

@@ -1,5 +1,5 @@
 //! Actor that downloads models and manages their files, with at most two concurrent pulls. The rules are in
-//! `bizra_domain::model_store`, the I/O in `bizra_backends::models`.
+//! `bizra_domain::model_store`, the I/O in `bizra_models`.
 //!
 //! An actor restart aborts running downloads, and the restarted actor resumes them from the partial files.
 
@@ -8,10 +8,6 @@ mod members;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bizra_backends::models::download::pull;
-use bizra_backends::models::hub::HubClient;
-use bizra_backends::models::plan::PullPlan;
-use bizra_backends::models::{ModelStore, ModelStoreError, StopFlag, load_catalogue};
 use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::index::ModelIndexError;
@@ -22,6 +18,10 @@ use bizra_domain::model_store::pulls::{
     NewOrExistingPull, PullInfo, PullState, PullTracker, RUNNING_MAX,
 };
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
+use bizra_models::download::pull;
+use bizra_models::hub::HubClient;
+use bizra_models::plan::PullPlan;
+use bizra_models::{ModelStore, ModelStoreError, StopFlag, load_catalogue};
 use bizra_os::clock;
 use bizra_p2p::link::PeerRoutingEntry;
 use tokio::sync::Semaphore;

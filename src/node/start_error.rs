@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use bizra_backends::model_server::configured::ServerConfigError;
-use bizra_backends::models::ModelStoreError;
+use bizra_models::ModelStoreError;
 use bizra_proof::id::NodeId;
 use bizra_store::StoreError;
 use bizra_store::audit::AuditError;

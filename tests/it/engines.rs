@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::Path;
 
-use bizra_backends::edge::scanner::ModelScanner;
 use bizra_config::EngineSelection;
 use bizra_engine::model::ModelSource;
+use bizra_models::scanner::ModelScanner;
 use candle_core::quantized::gguf_file::Value;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;

@@ -3,8 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bizra_backends::edge::scanner::ModelScanner;
-use bizra_backends::models::{ModelStore, ModelStoreError};
 use bizra_config::{EdgeConfig, EngineSelection};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::task::Task;
@@ -14,6 +12,8 @@ use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_engine::demo::DEMO_MODEL_NAME;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
+use bizra_models::scanner::ModelScanner;
+use bizra_models::{ModelStore, ModelStoreError};
 use bizra_omega::actors::backend::edge::{EdgeBackend, NAME};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;

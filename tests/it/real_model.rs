@@ -5,11 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use bizra_backends::edge::scanner::ModelScanner;
-use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{Config, EngineSelection, SpeculativeDecoding};
 use bizra_engine::model::ModelSource;
 use bizra_fixtures::soak_size;
+use bizra_models::scanner::ModelScanner;
+use bizra_models::tuning::SpeculativeDecodingAllowlist;
 use bizra_omega::node::Node;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;

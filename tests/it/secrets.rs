@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Json, Router};
-use bizra_backends::models::hub::{HubClient, HubTimeouts};
 use bizra_config::{CliConfigOverrides, Config};
+use bizra_models::hub::{HubClient, HubTimeouts};
 use serde_json::json;
 use toml::{Table, Value};
 

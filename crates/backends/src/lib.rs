@@ -1,7 +1,6 @@
-//! Clients for inference backends (Ollama, OpenAI- and Anthropic-compatible servers, local engine processes), and the
-//! model store with its downloader.
+//! Clients for inference backends (Ollama, OpenAI- and Anthropic-compatible servers, local engine processes).
 //!
-//! The entry points are [`model_server::ModelServer`] and [`models::ModelStore`].
+//! The entry point is [`model_server::ModelServer`].
 //!
 //! # Example
 //!
@@ -47,7 +46,7 @@ mod decision;
 mod embed_batch;
 pub mod forward;
 pub mod model_server;
-pub mod models;
+
 pub mod ollama;
 pub mod openai;
 pub mod prices;

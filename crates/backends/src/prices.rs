@@ -12,9 +12,6 @@ use bizra_proof::answer::{AnswerCost, CostItem};
 use bizra_protocol::usage::UsageDetails;
 use genai_prices::{Calculator, PriceRequest, Usage};
 
-use crate::models::ModelStoreError;
-use crate::models::hub::{HubClient, HubTimeouts, parse_secure_url};
-
 /// Address at which the makers of the table publish its current version.
 pub const TABLE_URL: &str = genai_prices::REMOTE_DATA_URL;
 
@@ -22,7 +19,7 @@ pub const TABLE_URL: &str = genai_prices::REMOTE_DATA_URL;
 const TABLE_FILE: &str = "prices.json";
 
 /// Maximum size of a table. It had a megabyte in 2026.
-const TABLE_BYTES_MAX: usize = 32 << 20;
+pub const TABLE_BYTES_MAX: usize = 32 << 20;
 
 /// Price of a million web searches under an owner's price, in billionths of a US dollar: that of OpenAI and Anthropic.
 const SEARCH_NANOUSD_PER_MILLION: u64 = 10_000_000_000_000;
@@ -62,33 +59,16 @@ impl PriceTable {
         })
     }
 
-    /// Saves the table at `source`, an https URL or a file, in `data_dir`.
+    /// Saves the table `json` in `data_dir`.
     ///
     /// # Errors
-    /// If it cannot be read, is invalid or cannot be saved. The previous one then stays.
-    pub async fn download(source: &str, data_dir: &Path) -> Result<Self, String> {
-        let json = match parse_secure_url(source) {
-            Some(url) => {
-                let get = async {
-                    HubClient::new(source, "", false, HubTimeouts::default())?
-                        .get_bytes(&url, TABLE_BYTES_MAX)
-                        .await
-                };
-                get.await.map(|it| it.0).map_err(|error| match error {
-                    ModelStoreError::Unreachable { host, reason } => {
-                        format!("{host} cannot be reached: {reason}")
-                    }
-                    error => format!("cannot download the price table: {error}"),
-                })?
-            }
-            None => std::fs::read(source)
-                .map_err(|error| format!("neither an https URL nor a readable file: {error}"))?,
-        };
+    /// If it is invalid or cannot be saved. The previous one then stays.
+    pub fn save(json: &[u8], data_dir: &Path) -> Result<Self, String> {
         if json.len() > TABLE_BYTES_MAX {
             return Err(format!("the price table exceeds {TABLE_BYTES_MAX} bytes"));
         }
-        let table = Self::parse(&json)?;
-        private_file::write(data_dir, TABLE_FILE, &json).map_err(|error| error.to_string())?;
+        let table = Self::parse(json)?;
+        private_file::write(data_dir, TABLE_FILE, json).map_err(|error| error.to_string())?;
         Ok(table)
     }
 

@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
-use bizra_backends::models::ModelStore;
 use bizra_config::{CliConfigOverrides, Config};
 use bizra_domain::hardware::{
     LargestRunnableModel, LimitingResource, MachineResources, MemoryStats,
     estimate_model_memory_bytes, largest_runnable_model,
 };
+use bizra_models::ModelStore;
 use bizra_os::{machine, program};
 use bizra_terminal::download::installed_model_path;
 use bizra_terminal::error::CliError;

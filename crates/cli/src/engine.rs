@@ -1,9 +1,9 @@
 //! `bizra engine`: lists inference engines, and installs and tunes llama.cpp.
 
-use bizra_backends::models::engine::{AvailableEngineInfo, list_engines};
-use bizra_backends::models::tuning::tune_speculative_decoding;
 use bizra_config::{Config, EngineSelection};
 use bizra_domain::engine_build::LlamaCppBuild;
+use bizra_models::engine::{AvailableEngineInfo, list_engines};
+use bizra_models::tuning::tune_speculative_decoding;
 use bizra_terminal::download::{format_size, install_llama_cpp_with_progress};
 use bizra_terminal::error::CliError;
 use bizra_terminal::spinner::Spinner;

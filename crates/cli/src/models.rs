@@ -7,17 +7,15 @@ use bizra_api::models::{
     ModelPullRequest, ModelVerificationReport, ModelVerifyRequest, RemoveModelRequest,
     RemoveModelResponse,
 };
-use bizra_backends::models::hub::HubClient;
-use bizra_backends::models::plan::PullPlan;
-use bizra_backends::models::{
-    InstalledModel, ModelStore, ModelStoreError, StopFlag, load_catalogue,
-};
 use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::hub::HuggingFaceModelRef;
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelStoreListing};
 use bizra_domain::model_store::pulls::PullInfo;
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
+use bizra_models::hub::HubClient;
+use bizra_models::plan::PullPlan;
+use bizra_models::{InstalledModel, ModelStore, ModelStoreError, StopFlag, load_catalogue};
 use bizra_os::clock;
 use bizra_terminal::download::{
     PROGRESS_INTERVAL, ProgressDisplay, format_size, offer_llama_cpp_install, pull_with_progress,

@@ -4,9 +4,10 @@ use std::io::{IsTerminal, Read};
 use std::time::Duration;
 
 use bizra_api::config::{ConfigReload, ProviderList, ProviderSettings, ProviderTest};
-use bizra_backends::prices::{self, PriceTable};
+use bizra_backends::prices::{self};
 use bizra_backends::providers::{self, ProviderSetupError};
 use bizra_domain::ledger::Usd;
+use bizra_models::prices::download_price_table;
 use bizra_terminal::error::CliError;
 use bizra_terminal::passphrase::prompt_for_secret;
 use bizra_terminal::printable::escape_line;
@@ -202,7 +203,7 @@ pub(super) async fn run(
                 .is_none()
                 .then(|| bizra_store::lock::DirLock::acquire(&data_dir))
                 .transpose()?;
-            let table = PriceTable::download(&from, &data_dir).await.map_err(|error| {
+            let table = download_price_table(&from, &data_dir).await.map_err(|error| {
                 CliError::Failed { body: json!({ "error": error, "code": "PRICE_UPDATE_FAILED" }) }
             })?;
             if let Some(client) = &client {

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bizra_backends::models::ModelStoreError;
 use bizra_config::ConfigError;
+use bizra_models::ModelStoreError;
 use bizra_os::private_file::PrivateFileError;
 use bizra_store::StoreError;
 use bizra_store::keystore::KeystoreError;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bizra_backends::models::plan::PeerModelSource;
 use bizra_domain::gossip::wire::{MODEL_COPY_PROTOCOL, ModelCopyChunk, ModelCopyRequest};
 use bizra_domain::model_store::index::{ModelRecord, sanitize_index_text};
 use bizra_domain::model_store::{ModelName, Sha256};
+use bizra_models::plan::PeerModelSource;
 use bizra_p2p::FrameStream;
 use bizra_p2p::link::{AvailablePeer, PeerRoutingEntry};
 use futures_util::future::BoxFuture;

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bizra_backends::models::download::pull;
-use bizra_backends::models::hub::{HubClient, HubTimeouts};
-use bizra_backends::models::plan::PullPlan;
-use bizra_backends::models::{InstalledModel, ModelStore, ModelStoreError};
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::{ModelName, Sha256};
+use bizra_models::download::pull;
+use bizra_models::hub::{HubClient, HubTimeouts};
+use bizra_models::plan::PullPlan;
+use bizra_models::{InstalledModel, ModelStore, ModelStoreError};
 use sha2::Digest;
 use tempfile::TempDir;
 

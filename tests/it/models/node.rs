@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use bizra_backends::models::hub::HubClient;
-use bizra_backends::models::lock_model_file;
 use bizra_config::{CliConfigOverrides, Config};
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::pulls::PullState;
+use bizra_models::hub::HubClient;
+use bizra_models::lock_model_file;
 use bizra_omega::actors::models::{self, ModelsActor};
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{Event, EventOrLag, ModelEvent, Topic};

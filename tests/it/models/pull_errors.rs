@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bizra_backends::models::download::pull;
-use bizra_backends::models::hub::HubClient;
-use bizra_backends::models::{ModelStore, ModelStoreError};
+use bizra_models::download::pull;
+use bizra_models::hub::HubClient;
+use bizra_models::{ModelStore, ModelStoreError};
 
 use crate::models::hub::{HubReply, MODEL, MockHub, StoreFixture, plan, test_timeouts};
 use crate::support::tiny_gguf::TinyGguf;

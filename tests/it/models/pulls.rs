@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bizra_backends::models::download::pull;
-use bizra_backends::models::hub::{HubClient, HubTimeouts};
-use bizra_backends::models::{ModelStoreError, installed_models};
 use bizra_domain::model_store::{ModelInstallState, PullStage};
+use bizra_models::download::pull;
+use bizra_models::hub::{HubClient, HubTimeouts};
+use bizra_models::{ModelStoreError, installed_models};
 
 use crate::models::hub::{
     ETAG, HubReply, MODEL, MockHub, StoreFixture, name, plan, sha256, test_catalogue, test_timeouts,

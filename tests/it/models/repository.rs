@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex};
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use bizra_backends::models::caches::ExternalModelCaches;
-use bizra_backends::models::download::pull;
-use bizra_backends::models::hub::HubClient;
-use bizra_backends::models::plan::PullPlan;
-use bizra_backends::models::{InstalledModel, ModelStore, ModelStoreError, engine};
+use bizra_backends::edge::llama_server::installed_executable;
 use bizra_domain::engine_build::LlamaCppBuild;
 use bizra_domain::model_store::ModelInstallState;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_models::caches::ExternalModelCaches;
+use bizra_models::download::pull;
+use bizra_models::hub::HubClient;
+use bizra_models::plan::PullPlan;
+use bizra_models::{InstalledModel, ModelStore, ModelStoreError, engine};
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};
@@ -367,7 +368,7 @@ async fn an_engine_is_installed_only_if_its_digest_matches_and_it_starts() {
     let good = serve_release("echo 'version: 7 (abc)' >&2").await;
     let first = install(&good, LlamaCppBuild::Cpu).await.unwrap();
     assert_eq!(first.version.as_deref(), Ok("7 (abc)"));
-    let in_use = engine::installed_executable(dir.path()).unwrap();
+    let in_use = installed_executable(dir.path()).unwrap();
     if cfg!(target_os = "linux") {
         assert!(install(&good, LlamaCppBuild::Vulkan).await.unwrap_err().contains("no GPU found"));
     }
@@ -375,11 +376,11 @@ async fn an_engine_is_installed_only_if_its_digest_matches_and_it_starts() {
     assert!(install(&broken_release, LlamaCppBuild::Cpu).await.unwrap_err().contains("GLIBC_2.99"));
     good.tampered.lock().unwrap().push("archive".to_owned());
     assert!(install(&good, LlamaCppBuild::Cpu).await.unwrap_err().contains("was discarded"));
-    assert_eq!(engine::installed_executable(dir.path()), Some(in_use.clone()));
+    assert_eq!(installed_executable(dir.path()), Some(in_use.clone()));
     let gpu = serve_release(
         "echo 'version: 8'; echo 'Available devices:'; echo '  CUDA0: A (2048 MiB, 1 MiB free)'",
     )
     .await;
     assert_eq!(install(&gpu, LlamaCppBuild::Cpu).await.unwrap().gpus[0].memory, Some(2 << 30));
-    assert!(!in_use.exists() && engine::installed_executable(dir.path()).is_some());
+    assert!(!in_use.exists() && installed_executable(dir.path()).is_some());
 }

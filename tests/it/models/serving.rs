@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use bizra_backends::models::ModelStore;
 use bizra_config::{Config, EngineSelection, ModelSettings};
+use bizra_models::ModelStore;
 use bizra_omega::node::{self, Node};
 use bizra_proof::digest::sha256_hex;
 use candle_core::quantized::gguf_file;

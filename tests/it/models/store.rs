@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use bizra_backends::models::{
-    InstalledModel, ModelStore, ModelStoreError, StopFlag, installed_models, lock_model_file,
-};
 use bizra_domain::model_store::ModelInstallState;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::listing::FileIntegrityStatus;
+use bizra_models::{
+    InstalledModel, ModelStore, ModelStoreError, StopFlag, installed_models, lock_model_file,
+};
 
 use crate::models::hub::{MODEL, StoreFixture, name, sha256, test_catalogue};
 

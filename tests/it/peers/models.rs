@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use bizra_backends::models::ModelStore;
+use bizra_models::ModelStore;
 use bizra_omega::node;
 use serde_json::json;
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use bizra_backends::models::engine;
 use bizra_config::ModelServerConfig;
 use bizra_domain::engine_build::LlamaCppBuild;
+use bizra_models::engine;
 use candle_core::quantized::gguf_file;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
 use bizra_domain::restart::{
     Backoff, ChildRestartPolicy, RestartIntensity, SupervisorRestartPolicy,
 };
+use bizra_models::ModelStore;
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
 use bizra_omega::actors::consensus::ConsensusSharedState;
 use bizra_omega::actors::gate_chain::GateChainActor;

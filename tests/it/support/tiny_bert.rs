@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
-use bizra_backends::models::ModelStore;
 use bizra_domain::model_store::ModelName;
+use bizra_models::ModelStore;
 use candle_core::{Device, Tensor};
 use serde_json::{Map, json};
 

@@ -46,7 +46,7 @@ use crate::edge::process::{
     SlotAction, StartInSlot, interruption_of,
 };
 use crate::model_server::ServerStream;
-use crate::models::engine::installed_executable;
+
 use crate::openai::chat::{
     ResponsePostprocessOptions, TEMPLATE_KWARGS_FIELD, add_reasoning_prefill, request_body,
 };
@@ -279,9 +279,20 @@ pub fn query_version(program: &Path) -> Result<String, String> {
         .ok_or_else(|| "the output of llama-server --version has no version line".to_owned())
 }
 
+/// Name of the data directory's subdirectory in which the node installs llama.cpp.
+pub const ENGINE_DIR_NAME: &str = "engine";
+
+/// Returns the resolved path of the executable that was installed in `data_dir`. Each installation has a different path.
+#[must_use]
+pub fn installed_executable(data_dir: &Path) -> Option<PathBuf> {
+    let program =
+        bizra_os::program::find_executable(&data_dir.join(ENGINE_DIR_NAME).join(PROGRAM))?;
+    std::fs::canonicalize(program).ok()
+}
+
 /// Runs `program` with one argument and returns its stdout and stderr, or the last line as the error if it fails.
 /// Blocks for up to [`QUERY_TIMEOUT`].
-pub(crate) fn command_output(program: &Path, argument: &str) -> Result<String, String> {
+pub fn command_output(program: &Path, argument: &str) -> Result<String, String> {
     let run = || {
         let (mut reader, writer) = std::io::pipe()?;
         let mut child = Command::new(program)

@@ -4,8 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bizra_backends::edge::llama_server::LlamaServerSettings;
-use bizra_backends::edge::scanner::ModelScanner;
-use bizra_backends::models::load_catalogue;
 use bizra_domain::embedding::Embed;
 use bizra_domain::hardware::{
     LargestRunnableModel, LimitingResource, MODEL_SIZES, MachineResources,
@@ -17,6 +15,8 @@ use bizra_engine::demo::DEMO;
 use bizra_engine::embedding::InProcessBertEmbedder;
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::ModelSource;
+use bizra_models::load_catalogue;
+use bizra_models::scanner::ModelScanner;
 use bizra_os::program::find_executable;
 use serde_json::{Value, json};
 

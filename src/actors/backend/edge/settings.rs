@@ -6,7 +6,6 @@ use bizra_backends::edge::built_in::BuiltInEngineSettings;
 use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_backends::edge::scanner::{EngineProcessPurpose, ScannedModel};
 use bizra_backends::edge::state_store::HAS_MEMORY_TIER;
-use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{EdgeConfig, ModelSettings, SpeculativeDecoding, StoreConfig};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::memory::ModelMemoryBudget;
@@ -15,6 +14,7 @@ use bizra_domain::inference::{KeepAlive, SamplingParams};
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::inspect::ModelHeaderInfo;
 use bizra_gateway::{CacheLimits, Limits};
+use bizra_models::tuning::SpeculativeDecodingAllowlist;
 
 /// Maximum input length in tokens for embedding and rerank models in llama.cpp, whose memory use grows quadratically
 /// with that length.

@@ -16,6 +16,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_backends::edge::llama_server::{
+    ENGINE_DIR_NAME, LlamaServerSettings, PROGRAM, command_output, query_version,
+};
+use bizra_backends::upstream::sanitize_message;
 use bizra_config::Config;
 use bizra_domain::engine_build::{LlamaCppBuild, parse_llama_server_gpu_list};
 use bizra_domain::hardware::Gpu;
@@ -26,16 +30,11 @@ use bizra_os::program::find_executable;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
-use crate::edge::llama_server::{LlamaServerSettings, PROGRAM, command_output, query_version};
-use crate::models::download::{FileSetDownloader, SharedProgressCallback};
-use crate::models::hub::{HubClient, parse_secure_url};
-use crate::models::partial_file::{PartialFile, random_file_name};
-use crate::models::plan::FileToDownload;
-use crate::models::{ModelStore, ModelStoreError};
-use crate::upstream::sanitize_message;
-
-/// Name of the data directory's subdirectory in which llama.cpp is installed.
-pub(crate) const DIR_NAME: &str = "engine";
+use crate::download::{FileSetDownloader, SharedProgressCallback};
+use crate::hub::{HubClient, parse_secure_url};
+use crate::partial_file::{PartialFile, random_file_name};
+use crate::plan::FileToDownload;
+use crate::{ModelStore, ModelStoreError};
 
 /// Size limit of GitHub's list of llama.cpp releases, in bytes.
 const RELEASES_BYTES_MAX: usize = 16 << 20;
@@ -93,13 +92,6 @@ struct ReleaseAsset {
     /// Checksum of the release file: `sha256:` followed by the hex digest.
     digest: Option<String>,
     browser_download_url: String,
-}
-
-/// Returns the resolved path of the executable that [`install_llama_cpp`] put in `data_dir`. Each installation has a different
-/// path.
-#[must_use]
-pub fn installed_executable(data_dir: &Path) -> Option<PathBuf> {
-    fs::canonicalize(find_executable(&data_dir.join(DIR_NAME).join(PROGRAM))?).ok()
 }
 
 /// Lists the GPUs that `program` would use; `None` if `--list-devices` fails.
@@ -160,7 +152,7 @@ pub async fn install_llama_cpp(
                 .to_owned(),
         ));
     }
-    let root = std::path::absolute(config.node.data_dir.join(DIR_NAME))
+    let root = std::path::absolute(config.node.data_dir.join(ENGINE_DIR_NAME))
         .map_err(|source| ModelStoreError::io(&config.node.data_dir, source))?;
     let store = ModelStore::from_config(config);
     store.create_dirs()?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use bizra_backends::upstream::sanitize_message;
 use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_domain::model_store::hub::{QuantVariant, choose_variant};
 use bizra_domain::model_store::{Blob, PullProgress, PullStage};
@@ -14,24 +15,23 @@ use bizra_engine::program::build_convert_command;
 use bizra_os::program::with_parent_death_signal;
 use serde_json::Value;
 
-use crate::models::index::StagedFile;
-use crate::models::{ModelStore, ModelStoreError, ProgressCallbackRef, StopFlag};
-use crate::upstream::sanitize_message;
+use crate::index::StagedFile;
+use crate::{ModelStore, ModelStoreError, ProgressCallbackRef, StopFlag};
 
 /// Interval between polls of the safetensors-to-GGUF converter's status and output size.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Validated plan for converting a safetensors model to GGUF.
 #[derive(Debug)]
-pub(super) struct GgufConversionPlan {
+pub(crate) struct GgufConversionPlan {
     model_name: String,
-    pub(super) quantization: String,
+    pub(crate) quantization: String,
     /// Estimated size of the GGUF file, in bytes.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Lists the safetensors weight files in a directory, sorted.
-pub(super) fn weight_files_in(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn weight_files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries
         .filter(|it| it.file_name().to_str().is_some_and(is_weight_file))
@@ -46,7 +46,7 @@ impl GgufConversionPlan {
     /// chooses the quantization. The `weights` files need not be downloaded yet.
     ///
     /// Encoders are small and stay `F32`; decoders get `Q8_0`, or fewer bits if that does not fit in memory.
-    pub(super) fn plan(
+    pub(crate) fn plan(
         dir: &Path,
         model_name: &str,
         quantization_tag: Option<&str>,
@@ -90,7 +90,7 @@ impl GgufConversionPlan {
     }
 
     /// Converts the safetensors model in `dir` to a GGUF file. Blocks until it is done or `stop` is set.
-    pub(super) fn convert_to_gguf(
+    pub(crate) fn convert_to_gguf(
         &self,
         store: &ModelStore,
         dir: &Path,

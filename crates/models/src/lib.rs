@@ -12,6 +12,14 @@
 //!
 //! The store keeps no state in memory, so a restart loses nothing and changes are immediately visible to other
 //! processes. Locks use `flock`, so they are released however their process exits.
+//!
+//! ```
+//! let data_dir = tempfile::tempdir()?;
+//! assert!(bizra_models::installed_models(data_dir.path())?.is_empty());
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
 pub mod caches;
 mod conversion;
@@ -26,6 +34,8 @@ mod listing;
 
 mod partial_file;
 pub mod plan;
+pub mod prices;
+pub mod scanner;
 pub mod tuning;
 mod verify;
 
@@ -37,6 +47,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_config::{Config, EdgeConfig};
 use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_domain::model_store::catalogue::{DOCUMENT_BYTES_MAX, ModelCatalogue};
@@ -51,8 +62,7 @@ use bizra_os::private_file;
 pub use error::ModelStoreError;
 pub use partial_file::{StopFlag, StopOnDrop};
 
-use crate::edge::llama_server::LlamaServerSettings;
-use crate::models::caches::ExternalModelCaches;
+use crate::caches::ExternalModelCaches;
 
 /// Name of the model store's subdirectory in the data directory.
 const DIR_NAME: &str = "models";

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_backends::upstream::root_cause_message;
 use bizra_domain::model_store::index::ModelRecord;
 use bizra_domain::model_store::listing::FileIntegrityStatus;
 use bizra_domain::model_store::transfer::{FAILURES_MAX, StallDetector, retry_backoff};
@@ -17,17 +18,16 @@ use reqwest::Url;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
-use crate::models::conversion::GgufConversionPlan;
-use crate::models::hub::{HubAttemptError, HubClient, HubDownloadResponse};
-use crate::models::index::{StagedFile, StagedModel};
-use crate::models::listing::UnfinishedPullRecord;
-use crate::models::partial_file::{PartialFile, StopFlag};
-use crate::models::plan::{
+use crate::conversion::GgufConversionPlan;
+use crate::hub::{HubAttemptError, HubClient, HubDownloadResponse};
+use crate::index::{StagedFile, StagedModel};
+use crate::listing::UnfinishedPullRecord;
+use crate::partial_file::{PartialFile, StopFlag};
+use crate::plan::{
     FileToDownload, HubRepositoryEntry, InstallMethod, PullPlan, add_hint_to_hub_access_error,
 };
-use crate::models::verify::verify_file;
-use crate::models::{CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError};
-use crate::upstream::root_cause_message;
+use crate::verify::verify_file;
+use crate::{CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError};
 
 /// Retry interval for the lock of a file that another process is downloading.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,7 +37,7 @@ pub type SharedProgressCallback = Arc<dyn Fn(PullProgress) + Send + Sync>;
 
 /// Downloader for the files of one model or llama.cpp build, which reports their combined progress.
 #[derive(Clone)]
-pub(super) struct FileSetDownloader {
+pub(crate) struct FileSetDownloader {
     store: ModelStore,
     hub: HubClient,
     name: ModelName,
@@ -77,7 +77,7 @@ pub async fn pull(
 }
 
 impl FileSetDownloader {
-    pub(super) fn new(
+    pub(crate) fn new(
         store: &ModelStore,
         hub: &HubClient,
         name: &ModelName,
@@ -272,7 +272,7 @@ impl FileSetDownloader {
 
     /// Finds a local copy of each file or downloads it, ready for installation. Fails before the first download unless
     /// all files plus `extra_disk_bytes` fit on the disk.
-    pub(super) async fn stage_files(
+    pub(crate) async fn stage_files(
         &mut self,
         files: &[FileToDownload],
         extra_disk_bytes: u64,

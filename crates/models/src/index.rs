@@ -11,9 +11,9 @@ use bizra_domain::model_store::index::{
 use bizra_domain::model_store::{Blob, ModelName, Sha256};
 use bizra_os::private_file;
 
-use crate::models::inspect::inspect_model_header;
-use crate::models::partial_file::{PartialFile, random_file_name};
-use crate::models::{
+use crate::inspect::inspect_model_header;
+use crate::partial_file::{PartialFile, random_file_name};
+use crate::{
     InstalledModel, ModelStore, ModelStoreError, is_locked, remove_if_exists,
     shard_and_projector_file_names, sync_dir,
 };
@@ -32,23 +32,23 @@ const GC_ENTRIES_MAX: usize = 4096;
 /// Verified model file that is ready to be moved into the model store. If dropped instead, a downloaded file stays on
 /// disk for the next pull.
 #[derive(Debug)]
-pub(super) struct StagedFile {
-    pub(super) blob: Blob,
-    pub(super) path: PathBuf,
+pub(crate) struct StagedFile {
+    pub(crate) blob: Blob,
+    pub(crate) path: PathBuf,
     /// The partial-download handle, if the file was downloaded; holding it keeps the file locked.
-    pub(super) part: Option<PartialFile>,
+    pub(crate) part: Option<PartialFile>,
     /// Whether `path` is outside the model store's own directories, and is therefore linked instead of moved.
-    pub(super) is_external: bool,
+    pub(crate) is_external: bool,
 }
 
 impl StagedFile {
-    pub(super) fn from_partial(part: PartialFile) -> Self {
+    pub(crate) fn from_partial(part: PartialFile) -> Self {
         let blob = Blob { sha256: part.sha256(), bytes: part.bytes_written() };
         Self { blob, path: part.path().to_owned(), part: Some(part), is_external: false }
     }
 
     /// Deletes the file if the model store wrote it; linked files are left alone.
-    pub(super) fn discard(self) {
+    pub(crate) fn discard(self) {
         // Another error is already being reported, and the next pull or removal cleans up.
         let _ = self.part.map(PartialFile::discard);
     }
@@ -56,21 +56,21 @@ impl StagedFile {
 
 /// Staged files and metadata of a model that is ready to be installed.
 #[derive(Debug)]
-pub(super) struct StagedModel {
-    pub(super) name: ModelName,
+pub(crate) struct StagedModel {
+    pub(crate) name: ModelName,
     /// The model's GGUF shards in order, then its vision projector, if any.
-    pub(super) files: Vec<StagedFile>,
-    pub(super) has_projector: bool,
-    pub(super) converted_from: Vec<Blob>,
-    pub(super) licence: Option<String>,
-    pub(super) source: String,
-    pub(super) file_name: String,
-    pub(super) now_ms: u64,
+    pub(crate) files: Vec<StagedFile>,
+    pub(crate) has_projector: bool,
+    pub(crate) converted_from: Vec<Blob>,
+    pub(crate) licence: Option<String>,
+    pub(crate) source: String,
+    pub(crate) file_name: String,
+    pub(crate) now_ms: u64,
 }
 
 impl ModelStore {
     /// Reads the index of installed models from disk; an absent file yields an empty index.
-    pub(super) fn read_index(&self) -> Result<ModelIndex, ModelStoreError> {
+    pub(crate) fn read_index(&self) -> Result<ModelIndex, ModelStoreError> {
         match private_file::read(&self.dir.join(INDEX_FILE), INDEX_BYTES_MAX) {
             Ok(bytes) => Ok(ModelIndex::parse(&bytes)?),
             Err(error) if error.is_not_found() => Ok(ModelIndex::default()),
@@ -79,7 +79,7 @@ impl ModelStore {
     }
 
     /// Acquires the exclusive lock on the index of installed models. Blocking.
-    pub(super) fn lock_index(&self) -> Result<File, ModelStoreError> {
+    pub(crate) fn lock_index(&self) -> Result<File, ModelStoreError> {
         let path = self.dir.join(LOCK_FILE);
         let file = OpenOptions::new()
             .write(true)
@@ -102,7 +102,7 @@ impl ModelStore {
     }
 
     /// Replaces the index file atomically. The caller must hold the index lock.
-    pub(super) fn write_index(&self, index: &ModelIndex) -> Result<(), ModelStoreError> {
+    pub(crate) fn write_index(&self, index: &ModelIndex) -> Result<(), ModelStoreError> {
         private_file::remove_leftover_temp_files(&self.dir)?;
         Ok(private_file::write(&self.dir, INDEX_FILE, index.to_json().as_bytes())?)
     }
@@ -110,7 +110,7 @@ impl ModelStore {
     /// Deletes the model files (blobs) and symlink directories (snapshots) that the model index does not reference, and
     /// returns the bytes freed. A blob in use is unlinked too; its space is freed when its process exits. The caller
     /// must hold the index lock.
-    pub(super) fn collect_garbage(&self, index: &ModelIndex) -> Result<u64, ModelStoreError> {
+    pub(crate) fn collect_garbage(&self, index: &ModelIndex) -> Result<u64, ModelStoreError> {
         let dir = self.blobs_dir();
         let entries = fs::read_dir(&dir).map_err(|source| ModelStoreError::io(&dir, source))?;
         let mut freed_bytes = 0;
@@ -151,7 +151,7 @@ impl ModelStore {
 
     /// Checks that a model about to be downloaded can be installed as `name`. Fails if the index is full, or if the
     /// name belongs to a different model that was imported from a local file.
-    pub(super) fn check_installable(
+    pub(crate) fn check_installable(
         &self,
         name: &ModelName,
         first_file_sha256: Option<Sha256>,
@@ -171,7 +171,7 @@ impl ModelStore {
 
     /// Validates the staged files as a model, moves them into the blob directory and adds the model to the index.
     /// Invalid files are discarded. Atomic: a crash leaves only unreferenced blobs, which the next removal collects.
-    pub(super) fn install_staged(
+    pub(crate) fn install_staged(
         &self,
         staged: StagedModel,
     ) -> Result<InstalledModel, ModelStoreError> {
@@ -272,7 +272,7 @@ impl ModelStore {
 
     /// Applies `change` to the index record of every installed model with the same files as `reference`, and saves the
     /// index if it changed.
-    pub(super) fn update_records_with_same_files(
+    pub(crate) fn update_records_with_same_files(
         &self,
         reference: &ModelRecord,
         change: impl Fn(&mut ModelRecord),

@@ -22,9 +22,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use crate::models::caches::ExternallyCachedModel;
-use crate::models::hub::{HubClient, join_url};
-use crate::models::{ModelStore, ModelStoreError};
+use crate::caches::ExternallyCachedModel;
+use crate::hub::{HubClient, join_url};
+use crate::{ModelStore, ModelStoreError};
 
 /// Size limit of one Hugging Face Hub API response, in bytes.
 const PAGE_BYTES_MAX: usize = 16 << 20;
@@ -52,15 +52,15 @@ pub trait PeerModelSource: Debug + Send + Sync {
 
 /// One file of a download: its expected size and SHA-256, and its URL.
 #[derive(Clone, Debug)]
-pub(super) struct FileToDownload {
-    pub(super) blob: Blob,
+pub(crate) struct FileToDownload {
+    pub(crate) blob: Blob,
     /// Download URL; `None` if the file is available only on this machine or from a peer.
-    pub(super) url: Option<Url>,
+    pub(crate) url: Option<Url>,
 }
 
 /// Method of installing a pulled model: use its GGUF files, convert it from safetensors, or link it from a cache.
 #[derive(Clone, Debug)]
-pub(super) enum InstallMethod {
+pub(crate) enum InstallMethod {
     /// Install the downloaded GGUF files as they are: the model's shards, then its vision projector, if any.
     Gguf { has_projector: bool, converted_from: Vec<Blob> },
     /// Convert safetensors weights to GGUF. `config_files` includes the tokenizer files.
@@ -81,16 +81,16 @@ pub struct PullPlan {
     pub name: ModelName,
     /// SPDX identifier or name of the license, if the publisher states one.
     pub licence: Option<String>,
-    pub(super) source: String,
-    pub(super) file_name: String,
-    pub(super) files: Vec<FileToDownload>,
-    pub(super) method: InstallMethod,
+    pub(crate) source: String,
+    pub(crate) file_name: String,
+    pub(crate) files: Vec<FileToDownload>,
+    pub(crate) method: InstallMethod,
 }
 
 /// File or directory in a Hugging Face repository, as the hub's tree API lists it.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct HubRepositoryEntry {
-    pub(super) path: String,
+pub(crate) struct HubRepositoryEntry {
+    pub(crate) path: String,
     #[serde(default)]
     size: u64,
     /// Git object id.
@@ -103,7 +103,7 @@ pub(super) struct HubRepositoryEntry {
 
 impl HubRepositoryEntry {
     /// Whether `bytes` match the entry's LFS SHA-256 or, for a small file, its Git object id.
-    pub(super) fn matches_content_hash(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn matches_content_hash(&self, bytes: &[u8]) -> bool {
         use sha1::Digest as _;
 
         match self.lfs["oid"].as_str() {
@@ -396,7 +396,7 @@ async fn list_repository(
 }
 
 /// Adds advice to an access error from the hub, which responds alike for gated, private and nonexistent repositories.
-pub(super) fn add_hint_to_hub_access_error(
+pub(crate) fn add_hint_to_hub_access_error(
     error: ModelStoreError,
     hub: &HubClient,
     repository: &str,

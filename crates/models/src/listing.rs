@@ -10,28 +10,28 @@ use bizra_domain::model_store::{Blob, ModelInstallState, ModelName};
 use bizra_proof::digest::domain_separated_digest;
 use serde::{Deserialize, Serialize};
 
-use crate::models::{ModelStore, ModelStoreError, is_locked};
+use crate::{ModelStore, ModelStoreError, is_locked};
 
 /// Maximum entries scanned in the `partial` directory, which holds unfinished downloads.
 const PARTIALS_MAX: usize = 4096;
 
 /// Record of an unfinished model download, stored as a `.pull` file: the model's name, source and files.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct UnfinishedPullRecord {
-    pub(super) name: ModelName,
-    pub(super) source: String,
-    pub(super) blobs: Vec<Blob>,
+pub(crate) struct UnfinishedPullRecord {
+    pub(crate) name: ModelName,
+    pub(crate) source: String,
+    pub(crate) blobs: Vec<Blob>,
 }
 
 impl ModelStore {
     /// Returns the path of the `.pull` file that records an unfinished download of the model `name`.
-    pub(super) fn unfinished_pull_record_path(&self, name: &ModelName) -> PathBuf {
+    pub(crate) fn unfinished_pull_record_path(&self, name: &ModelName) -> PathBuf {
         let id = domain_separated_digest(name.as_str().to_ascii_lowercase().as_bytes());
         self.partial_dir().join(format!("{}.pull", id.to_hex()))
     }
 
     /// Returns all files of an unfinished model download: the partial files, then the `.pull` file that lists them.
-    pub(super) fn unfinished_pull_file_paths(
+    pub(crate) fn unfinished_pull_file_paths(
         &self,
         pending: &UnfinishedPullRecord,
     ) -> Vec<PathBuf> {
@@ -43,7 +43,7 @@ impl ModelStore {
             .collect()
     }
 
-    pub(super) fn unfinished_pulls(&self) -> Vec<UnfinishedPullRecord> {
+    pub(crate) fn unfinished_pulls(&self) -> Vec<UnfinishedPullRecord> {
         let paths = fs::read_dir(self.partial_dir())
             .into_iter()
             .flatten()
@@ -55,7 +55,7 @@ impl ModelStore {
     }
 
     /// Returns the bytes of `blobs` that earlier pulls have already downloaded.
-    pub(super) fn downloaded_bytes(&self, blobs: &[Blob]) -> u64 {
+    pub(crate) fn downloaded_bytes(&self, blobs: &[Blob]) -> u64 {
         blobs
             .iter()
             .map(|blob| {

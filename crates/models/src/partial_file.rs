@@ -12,7 +12,7 @@ use bizra_os::private_file;
 use rustix::fs::OFlags;
 use sha2::Digest;
 
-use crate::models::{CHUNK_BYTES, ModelStore, ModelStoreError, map_write_error, remove_if_exists};
+use crate::{CHUNK_BYTES, ModelStore, ModelStoreError, map_write_error, remove_if_exists};
 
 /// Maximum length of a stored `ETag`, in bytes. A longer one is ignored.
 const ETAG_BYTES_MAX: usize = 256;
@@ -26,7 +26,7 @@ const REOPENS_MAX: usize = 16;
 pub struct StopFlag(Arc<AtomicBool>);
 
 impl StopFlag {
-    pub(super) fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
@@ -48,7 +48,7 @@ impl Drop for StopOnDrop {
 
 /// Exclusively locked file of an incomplete download or import, with its running SHA-256.
 #[derive(Debug)]
-pub(super) struct PartialFile {
+pub(crate) struct PartialFile {
     store: ModelStore,
     path: PathBuf,
     /// Open file handle, which also holds the exclusive file lock.
@@ -60,13 +60,13 @@ pub(super) struct PartialFile {
     /// `ETag` of the remote file version that the downloaded bytes belong to.
     etag: Option<String>,
     /// Whether the file contains bytes from an earlier download attempt.
-    pub(super) is_resumed: bool,
+    pub(crate) is_resumed: bool,
 }
 
 impl PartialFile {
     /// Opens and locks the partial file for the blob `sha256`, without reading it. Returns `None` if another process
     /// holds the lock.
-    pub(super) fn open(
+    pub(crate) fn open(
         store: &ModelStore,
         sha256: &Sha256,
     ) -> Result<Option<Self>, ModelStoreError> {
@@ -76,7 +76,7 @@ impl PartialFile {
     }
 
     /// Opens or creates the file at `path` and locks it. Returns `None` if another process holds the lock.
-    pub(super) fn open_path(
+    pub(crate) fn open_path(
         store: &ModelStore,
         path: PathBuf,
     ) -> Result<Option<Self>, ModelStoreError> {
@@ -127,7 +127,7 @@ impl PartialFile {
 
     /// Hashes the existing contents so that appending can resume. A file larger than `total_bytes` bytes is truncated to
     /// zero.
-    pub(super) fn rehash_for_resume(
+    pub(crate) fn rehash_for_resume(
         &mut self,
         total_bytes: u64,
         stop: &StopFlag,
@@ -151,17 +151,17 @@ impl PartialFile {
     }
 
     /// Returns the number of bytes written so far.
-    pub(super) fn bytes_written(&self) -> u64 {
+    pub(crate) fn bytes_written(&self) -> u64 {
         self.bytes
     }
 
     /// Returns the strong `ETag` of the downloaded bytes, for use in `If-Range`.
-    pub(super) fn etag(&self) -> Option<&str> {
+    pub(crate) fn etag(&self) -> Option<&str> {
         self.etag.as_deref()
     }
 
     /// Stores the `ETag` of the version being downloaded. Weak tags are ignored.
-    pub(super) fn set_etag(&mut self, etag: Option<&str>) -> Result<(), ModelStoreError> {
+    pub(crate) fn set_etag(&mut self, etag: Option<&str>) -> Result<(), ModelStoreError> {
         let etag = etag.filter(|etag| is_strong_etag(etag)).map(str::to_owned);
         if etag == self.etag {
             return Ok(());
@@ -177,7 +177,7 @@ impl PartialFile {
     }
 
     /// Appends and hashes a chunk, checking free disk space periodically.
-    pub(super) fn append(&mut self, chunk: &[u8]) -> Result<(), ModelStoreError> {
+    pub(crate) fn append(&mut self, chunk: &[u8]) -> Result<(), ModelStoreError> {
         self.file.write_all(chunk).map_err(|error| self.map_write_error(error))?;
         self.hasher.update(chunk);
         self.bytes += chunk.len() as u64;
@@ -189,7 +189,7 @@ impl PartialFile {
     }
 
     /// Truncates the file and resets the hash and `ETag`.
-    pub(super) fn reset_to_empty(&mut self) -> Result<(), ModelStoreError> {
+    pub(crate) fn reset_to_empty(&mut self) -> Result<(), ModelStoreError> {
         self.file.set_len(0).map_err(|error| self.map_write_error(error))?;
         self.file.seek(SeekFrom::Start(0)).map_err(|error| self.map_write_error(error))?;
         self.hasher = sha2::Sha256::new();
@@ -198,28 +198,28 @@ impl PartialFile {
     }
 
     /// Returns the SHA-256 of the contents so far.
-    pub(super) fn sha256(&self) -> Sha256 {
+    pub(crate) fn sha256(&self) -> Sha256 {
         finalize_sha256(self.hasher.clone())
     }
 
     /// Flushes the file to disk (`fsync`).
-    pub(super) fn sync(&self) -> Result<(), ModelStoreError> {
+    pub(crate) fn sync(&self) -> Result<(), ModelStoreError> {
         self.file.sync_all().map_err(|error| self.map_write_error(error))
     }
 
     /// Returns the path of the file.
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Deletes the file and its stored `ETag`.
-    pub(super) fn discard(self) -> Result<(), ModelStoreError> {
+    pub(crate) fn discard(self) -> Result<(), ModelStoreError> {
         remove_if_exists(&self.path)?;
         remove_if_exists(&self.etag_path())
     }
 
     /// Deletes the stored `ETag` and releases the lock, after the file has been moved into the blob directory.
-    pub(super) fn remove_etag_and_unlock(self) {
+    pub(crate) fn remove_etag_and_unlock(self) {
         // A leftover is small and is overwritten by the next pull.
         let _ = fs::remove_file(self.etag_path());
     }
@@ -243,7 +243,7 @@ fn is_strong_etag(etag: &str) -> bool {
 }
 
 /// Hashes `file` from its current position to the end, and returns the hasher and the byte count; `None` if cancelled.
-pub(super) fn hash_file(
+pub(crate) fn hash_file(
     file: &mut File,
     stop: &StopFlag,
     on_progress: &dyn Fn(u64),
@@ -267,12 +267,12 @@ pub(super) fn hash_file(
     }
 }
 
-pub(super) fn finalize_sha256(hasher: sha2::Sha256) -> Sha256 {
+pub(crate) fn finalize_sha256(hasher: sha2::Sha256) -> Sha256 {
     Sha256::from(<[u8; 32]>::from(hasher.finalize()))
 }
 
 /// Returns 16 random hex digits for a temporary file name.
-pub(super) fn random_file_name() -> Result<String, ModelStoreError> {
+pub(crate) fn random_file_name() -> Result<String, ModelStoreError> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(private_file::PrivateFileError::Random)?;
     Ok(bizra_proof::bytes::to_hex(&random))

@@ -7,6 +7,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bizra_backends::upstream::{read_body_limited, root_cause_message};
 use bizra_config::secrets::redact_value;
 use bizra_domain::model_store::transfer::{
     BACKOFF_INITIAL, DownloadResponseHead, NextDownloadAction, PermanentDownloadError,
@@ -20,9 +21,8 @@ use reqwest::header::{
 use reqwest::{Client, Response, Url, redirect};
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::models::ModelStoreError;
-use crate::models::plan::PeerModelSource;
-use crate::upstream::{read_body_limited, root_cause_message};
+use crate::ModelStoreError;
+use crate::plan::PeerModelSource;
 
 /// Maximum attempts to download a repository listing or a small file.
 const READ_ATTEMPTS: u32 = 3;
@@ -66,12 +66,12 @@ impl Default for HubTimeouts {
 /// clone.
 #[derive(Clone)]
 pub struct HubClient {
-    pub(super) endpoint: Url,
-    pub(super) peers: Option<Arc<dyn PeerModelSource>>,
+    pub(crate) endpoint: Url,
+    pub(crate) peers: Option<Arc<dyn PeerModelSource>>,
     /// `Authorization` header value, marked sensitive to keep it out of debug output.
     token: Option<HeaderValue>,
     is_offline: bool,
-    pub(super) timeouts: HubTimeouts,
+    pub(crate) timeouts: HubTimeouts,
     clients: Arc<[OnceLock<Result<HubHttpClient, String>>; 2]>,
 }
 
@@ -91,7 +91,7 @@ struct HubHttpClient {
 
 /// Failure of one request attempt, classified by how to recover.
 #[derive(Debug)]
-pub(super) enum HubAttemptError {
+pub(crate) enum HubAttemptError {
     /// Transient failure; retry, not before `after` if it is set.
     Retry { reason: String, after: Option<Duration> },
     /// The partial download cannot be resumed; restart from byte 0.
@@ -102,12 +102,12 @@ pub(super) enum HubAttemptError {
 
 /// Successful response whose body has not been read yet.
 #[derive(Debug)]
-pub(super) struct HubDownloadResponse {
-    pub(super) response: Response,
+pub(crate) struct HubDownloadResponse {
+    pub(crate) response: Response,
     /// Whether the body continues the partial download; otherwise it is the whole file.
-    pub(super) is_appended: bool,
+    pub(crate) is_appended: bool,
     /// `ETag` header of the response.
-    pub(super) etag: Option<String>,
+    pub(crate) etag: Option<String>,
 }
 
 impl HubClient {
@@ -163,11 +163,11 @@ impl HubClient {
         self.endpoint.host_str().unwrap_or_default()
     }
 
-    pub(super) fn is_offline(&self) -> bool {
+    pub(crate) fn is_offline(&self) -> bool {
         self.is_offline
     }
 
-    pub(super) fn timeouts(&self) -> &HubTimeouts {
+    pub(crate) fn timeouts(&self) -> &HubTimeouts {
         &self.timeouts
     }
 
@@ -247,7 +247,7 @@ impl HubClient {
 
     /// Sends a GET for `start_url` and follows redirects. `total_bytes` is the expected file size, or `None` for any size. If
     /// `offset` is not 0, requests the range from that byte, conditional on `etag` (`If-Range`).
-    pub(super) async fn start_download(
+    pub(crate) async fn start_download(
         &self,
         start_url: &Url,
         offset: u64,
@@ -340,7 +340,7 @@ pub(crate) fn parse_secure_url(text: &str) -> Option<Url> {
 }
 
 /// Appends the `path` segments, which may contain slashes, to `base`.
-pub(super) fn join_url(base: &Url, path: &[&str]) -> Url {
+pub(crate) fn join_url(base: &Url, path: &[&str]) -> Url {
     let mut url = base.clone();
     if let Ok(mut segments) = url.path_segments_mut() {
         segments.pop_if_empty().extend(path.iter().flat_map(|it| it.split('/')));

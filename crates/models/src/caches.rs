@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use bizra_backends::edge::scanner::{VisionProjectorFile, is_projector};
 use bizra_domain::model_store::{GgufShardName, ModelName, Sha256};
 use bizra_engine::files::model_files;
 use serde_json::Value;
-
-use crate::edge::scanner::{VisionProjectorFile, is_projector};
 
 /// Maximum directory entries scanned in one application's model cache.
 const FILES_MAX: usize = 4096;
@@ -96,7 +95,7 @@ impl ExternalModelCaches {
 
     /// Returns the files in other applications' caches that are named after this SHA-256. Their contents are not
     /// verified.
-    pub(super) fn find_by_sha256(&self, sha256: &Sha256) -> Vec<PathBuf> {
+    pub(crate) fn find_by_sha256(&self, sha256: &Sha256) -> Vec<PathBuf> {
         let ollama = self.ollama.iter().map(|root| root.join(format!("blobs/sha256-{sha256}")));
         let repositories =
             self.hub.iter().filter_map(|root| fs::read_dir(root).ok()).flatten().flatten();

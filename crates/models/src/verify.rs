@@ -8,8 +8,8 @@ use bizra_domain::model_store::index::{ModelRecord, sanitize_index_text};
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelIntegrityReport};
 use bizra_domain::model_store::{Blob, ModelName, PullProgress, PullStage};
 
-use crate::models::partial_file::{StopFlag, finalize_sha256, hash_file};
-use crate::models::{ModelStore, ModelStoreError, ProgressCallbackRef, repair_command};
+use crate::partial_file::{StopFlag, finalize_sha256, hash_file};
+use crate::{ModelStore, ModelStoreError, ProgressCallbackRef, repair_command};
 
 impl ModelStore {
     /// Verifies the size and SHA-256 of the files of the model `name`, or of all installed models. Blocks while the
@@ -129,7 +129,7 @@ impl ModelStore {
 }
 
 /// Checks the model file at `path` against its expected size and SHA-256.
-pub(super) fn verify_file(
+pub(crate) fn verify_file(
     path: &Path,
     Blob { sha256, bytes }: Blob,
     stop: &StopFlag,

@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::time::Instant;
 use std::{fs, io};
 
+use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings};
+use bizra_backends::edge::process::generate_text;
+use bizra_backends::edge::scanner::ScannedModel;
+use bizra_backends::model_server::ServerStream;
 use bizra_config::{Config, SpeculativeDecoding};
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
@@ -19,10 +23,7 @@ use bizra_os::private_file;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::edge::llama_server::{LlamaServer, LlamaServerSettings};
-use crate::edge::process::generate_text;
-use crate::edge::scanner::{ModelScanner, ScannedModel};
-use crate::model_server::ServerStream;
+use crate::scanner::ModelScanner;
 
 const SPECULATION_FILE: &str = "speculation.json";
 

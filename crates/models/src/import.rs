@@ -4,21 +4,17 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use bizra_backends::edge::scanner::VisionProjectorFile;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::{Blob, MODEL_BYTES_MAX, ModelName, PullProgress, PullStage};
 use bizra_engine::files::model_files;
 
-use crate::edge::scanner::VisionProjectorFile;
-use crate::models::caches::ExternallyCachedModel;
-use crate::models::conversion::{self, GgufConversionPlan};
-use crate::models::index::{StagedFile, StagedModel};
-use crate::models::inspect::inspect_model_header;
-use crate::models::partial_file::{
-    PartialFile, StopFlag, finalize_sha256, hash_file, random_file_name,
-};
-use crate::models::{
-    CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError, ProgressCallbackRef,
-};
+use crate::caches::ExternallyCachedModel;
+use crate::conversion::{self, GgufConversionPlan};
+use crate::index::{StagedFile, StagedModel};
+use crate::inspect::inspect_model_header;
+use crate::partial_file::{PartialFile, StopFlag, finalize_sha256, hash_file, random_file_name};
+use crate::{CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError, ProgressCallbackRef};
 
 /// Maximum directory entries scanned when deleting the temporary files of interrupted model imports.
 const CLEANUP_ENTRIES_MAX: usize = 256;
@@ -90,7 +86,7 @@ impl ModelStore {
     }
 
     /// Installs a model from another application's cache by linking its files.
-    pub(super) fn link_cached_model(
+    pub(crate) fn link_cached_model(
         &self,
         cached: &ExternallyCachedModel,
         now_ms: u64,
@@ -188,7 +184,7 @@ impl ModelStore {
 
     /// Creates a model file, ready for installation, by letting `write_contents` write to a temporary file. The file is
     /// hashed while it is written, and removed if `write_contents` fails.
-    pub(super) fn stage_new_file(
+    pub(crate) fn stage_new_file(
         &self,
         write_contents: impl FnOnce(&mut PartialFile) -> Result<(), ModelStoreError>,
     ) -> Result<StagedFile, ModelStoreError> {

@@ -140,7 +140,7 @@ pub enum ModelStoreError {
 }
 
 impl ModelStoreError {
-    pub(super) fn io(path: &Path, source: io::Error) -> Self {
+    pub(crate) fn io(path: &Path, source: io::Error) -> Self {
         Self::Io { path: path.to_owned(), source }
     }
 }
