@@ -617,8 +617,12 @@ impl RouterService {
 
     /// Whether `backend` gets `request` as the client sent it.
     fn forwards(&self, backend: &Backend, request: &InferenceRequest) -> bool {
-        let apis = self.pool.server_rules(backend).map(|it| it.forwarded_apis);
-        request.original.as_ref().zip(apis).is_some_and(|(it, apis)| apis.contains(&it.api()))
+        request.original.as_ref().zip(self.pool.server_rules(backend)).is_some_and(
+            |(it, server)| {
+                server.forwarded_apis.contains(&it.api())
+                    || server.forwards_on_demand && it.prefers_forwarding
+            },
+        )
     }
 
     /// Runs the input gates and plans the route.

@@ -128,6 +128,8 @@ pub(in crate::http) struct AnthropicTool {
     input_schema: Option<Value>,
     /// Type of an Anthropic-defined tool, which has no schema.
     r#type: Option<String>,
+    /// Whether a server that can is to constrain the input to the schema.
+    strict: Option<bool>,
 }
 
 /// Policy that controls whether the model must call a tool.
@@ -263,12 +265,17 @@ pub(super) fn parse_request(
     let request: MessagesRequest = deserialize_value(body)?;
     let (mut tools, mut server_tools) = (Vec::new(), Vec::new());
     for (index, tool) in request.tools.into_iter().flatten().enumerate() {
-        let AnthropicTool { name, description, input_schema, r#type } = tool;
+        let AnthropicTool { name, description, input_schema, r#type, strict } = tool;
         let is_client_tool =
             |kind: &String| CLIENT_TOOL_PREFIXES.iter().any(|prefix| kind.starts_with(prefix));
         match input_schema {
             Some(parameters) => {
-                tools.push(Tool { name: name.unwrap_or_default(), description, parameters });
+                tools.push(Tool {
+                    name: name.unwrap_or_default(),
+                    description,
+                    parameters,
+                    is_strict: strict == Some(true),
+                });
             }
             None if r#type.as_ref().is_some_and(is_client_tool) => {
                 let error = "Anthropic-defined tools are not supported; describe the tool with an input_schema";

@@ -9,14 +9,18 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use bizra_api::parameters::BizraRequestExtensions;
-use bizra_domain::inference::UNTRANSLATABLE_FIELD;
-use bizra_domain::inference::conversation::ChatMessage;
+use bizra_domain::inference::conversation::{ChatMessage, Role};
+use bizra_domain::inference::extra::ExtraParameters;
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::role_order::roles_alternate;
+use bizra_domain::inference::{InferenceRequest, UNTRANSLATABLE_FIELD};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_protocol::Api;
 use bizra_protocol::answer::{Event, EventWriter, Withheld};
-use bizra_protocol::request::ClientRequest;
+use bizra_protocol::request::{
+    ClientRequest, DENIED_FIELDS, embedded_file_base64, visit_untranslated,
+};
 use serde_json::{Value, json};
 
 use crate::http::body::deserialize_value;
@@ -28,7 +32,8 @@ use crate::http::generation::{
 use crate::http::history::{SubstitutionAction, UnreadableContentSubstitutions};
 use crate::http::openai::completion_response::{CompletionEndpoint, FinishedCompletion};
 use crate::http::openai::parameters::OpenAiParameters;
-use crate::http::openai::responses;
+use crate::http::openai::{chat_fields, responses};
+use crate::http::parameters::extra_parameters;
 use crate::http::tool_loop::SERVER_TOOL_PREFIX;
 
 /// Number of keep-alives, one per second, after which a provider's idle Responses stream gets an event and not a
@@ -66,13 +71,30 @@ impl ForwardableRequest {
         };
         let mut original = None;
         let mut outline = None;
-        if generation.app.limits.get().forwarded_apis.contains(&api) && is_forwardable(&body) {
+        let limits = generation.app.limits.get();
+        let is_restricted = generation.client.is_api_key_or_federation_peer();
+        // What the node does not know could make a self-hosted server read a file, or another account's cache.
+        let prefers_forwarding = api == Api::Chat
+            && limits.forwards_on_demand
+            && !is_restricted
+            && is_better_forwarded(&body, validated.as_ref().ok().map(|it| &*it.request));
+        if (prefers_forwarding || limits.forwarded_apis.contains(&api)) && is_forwardable(&body) {
+            let mut extra = match api {
+                Api::Chat => extra_parameters(&body, &chat_fields()),
+                Api::Responses | Api::Messages => ExtraParameters::default(),
+            };
+            if is_restricted {
+                extra.restrict_to_api_key();
+            }
             let (mut request, request_outline) = match validated {
                 Ok(_) => (ClientRequest::new(api, body), None),
                 Err(_) => read_outline(api, body),
             };
             (request.betas, request.attachments) = (betas, documents.into_readable_texts());
-            if !generation.client.is_api_key_or_federation_peer() || request.restrict_to_api_key() {
+            request.prefers_forwarding = prefers_forwarding;
+            request.denied_to_self_hosted = extra.take_omitted();
+            request.denied_to_self_hosted.retain(|it| !DENIED_FIELDS.contains(&it.as_str()));
+            if !is_restricted || request.restrict_to_api_key() {
                 (original, outline) = (Some(request), request_outline);
             }
         } else {
@@ -113,6 +135,23 @@ impl ForwardableRequest {
         };
         generation.respond(validated, Box::new(encoder)).await
     }
+}
+
+/// Whether translation would lose some of the chat completion `body`, and has nothing to repair in it. `translated` is
+/// `None` if it cannot be translated.
+fn is_better_forwarded(body: &Value, translated: Option<&InferenceRequest>) -> bool {
+    let mut is_lossy = false;
+    visit_untranslated(body, &mut |_| is_lossy = true);
+    let messages = || body["messages"].as_array().into_iter().flatten();
+    let parts = || messages().filter_map(|it| it["content"].as_array()).flatten();
+    // Chat templates drop messages that are out of order, and servers neither read files nor agree on a prefill.
+    let needs_repair = |request: &InferenceRequest| {
+        !roles_alternate(request.messages().map(|it| it.role))
+            || request.messages().count() != messages().count()
+            || request.task.prompt_role() == Role::Assistant
+            || parts().any(|it| embedded_file_base64(it).is_some())
+    };
+    is_lossy && !translated.is_some_and(needs_repair)
 }
 
 /// Whether a provider could serve the request without the node. It cannot run the node's tools, and the node could not

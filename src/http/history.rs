@@ -327,7 +327,7 @@ impl<'r> ChatHistoryBuilder<'r> {
             "tool_reference" => {
                 self.enforce_attachment_size_limit(0, json_path)?;
                 let tool = self.tools.iter().find(|it| part["tool_name"] == it.name);
-                let Tool { name, description, parameters } = tool.ok_or_else(|| {
+                let Tool { name, description, parameters, .. } = tool.ok_or_else(|| {
                     invalid_field(json_path, "the referenced tool is not in `tools`")
                 })?;
                 let definition =

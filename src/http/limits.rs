@@ -59,6 +59,8 @@ pub struct HttpLimits {
     /// The APIs in which some backend gets requests as the client sent them. In any other API, a request that cannot be
     /// translated is rejected at once.
     pub forwarded_apis: Vec<Api>,
+    /// Whether some backend gets the chat completions as they came of which translation would lose something.
+    pub forwards_on_demand: bool,
     /// WebSocket limits.
     pub sockets: WebSocketLimits,
     /// Reverse proxies whose forwarded client address is trusted, and whose connections are exempt from the per-client
@@ -99,6 +101,9 @@ impl HttpLimits {
                 .flat_map(ConfiguredServer::forwarded_apis)
                 .copied()
                 .collect(),
+            forwards_on_demand: ConfiguredServer::all_from_config(&config.inference)
+                .iter()
+                .any(ConfiguredServer::forwards_on_demand),
             sockets: WebSocketLimits::from_config(&config.ws),
             // Validated when the configuration was loaded.
             proxies: TrustedProxies::parse(&http.trusted_proxies).unwrap_or_default(),
@@ -213,6 +218,7 @@ impl Default for HttpLimits {
             shutdown_grace: Duration::from_secs(300),
             prompts: request::RequestLimits::default(),
             forwarded_apis: Vec::new(),
+            forwards_on_demand: false,
             sockets: WebSocketLimits::default(),
             proxies: TrustedProxies::default(),
         }

@@ -136,6 +136,7 @@ async fn list_tools(generation: &GenerationRequestContext) -> Result<Vec<Tool>, 
             "Has a model of this node answer a prompt. The node signs the answer.".to_owned(),
         ),
         parameters: json!({ "type": "object", "properties": properties, "required": ["prompt"] }),
+        is_strict: false,
     };
     let agent_tools = generation.app.handles.agents.tools(generation.deadline, None).await?;
     Ok([generate].into_iter().chain(agent_tools).collect())

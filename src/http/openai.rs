@@ -5,6 +5,7 @@
 
 use axum::response::Response;
 use bizra_protocol::Api;
+use bizra_protocol::request::{Untranslated, visit_untranslated};
 use serde_json::Value;
 use utoipa_axum::routes;
 
@@ -13,6 +14,7 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::forward::ForwardableRequest;
 use crate::http::generation::{GenerationRequestContext, ParsedGenerationRequest};
+use crate::http::history::SubstitutionAction;
 use crate::http::openai::chunks::OpenAiCompletionEncoder;
 use crate::http::openai::completion_response::{
     ChatCompletion, CompletionEndpoint, TextCompletion,
@@ -80,7 +82,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// The response has a signed proof in `bizra`. llama.cpp and self-hosted OpenAI-compatible servers also get
 /// the parameters that the node does not know, such as `mirostat` or `guided_regex`; `bizra.substitutions` lists those
 /// that were not sent. An external OpenAI-compatible provider
-/// gets the request as it is, with every parameter, and its answer is returned as it came.
+/// gets the request as it is, with every parameter, and its answer is returned as it came. So does a self-hosted server
+/// with `forward_requests`, or if the owner's request has messages or tools that translation cannot carry.
 ///
 /// With `"stream": true`, the response is server-sent events: chunks, then `[DONE]`. The chunk with a `finish_reason`
 /// carries the proof and the log probabilities, and tool calls come directly before it.
@@ -117,20 +120,30 @@ pub(super) async fn chat(
     request.generate_response(generation).await
 }
 
-pub(super) fn parse_chat_request(
-    body: &Value,
-    documents: &ExtractedPdfTexts,
-) -> Result<ParsedGenerationRequest, ApiError> {
-    let own_fields = [
+/// Returns the top-level fields of a chat completion, besides the parameters that all endpoints have.
+pub(super) fn chat_fields() -> [&'static [&'static str]; 4] {
+    [
         field_names::<OpenAiParameters>(),
         field_names::<ChatRequestMessages>(),
         field_names::<OpenAiToolOptions>(),
         field_names::<ChatLogprobOptions>(),
-    ];
-    let generation_params = RequestParameters::from_request_body(body, &own_fields)?;
+    ]
+}
+
+pub(super) fn parse_chat_request(
+    body: &Value,
+    documents: &ExtractedPdfTexts,
+) -> Result<ParsedGenerationRequest, ApiError> {
+    let generation_params = RequestParameters::from_request_body(body, &chat_fields())?;
     let parameters = OpenAiParameters::from_request_body(body, CompletionEndpoint::Chat)?;
-    let (raw, substitutions) =
+    let (raw, mut substitutions) =
         ChatRequestMessages::from_request_body(body)?.into_raw_request(documents)?;
+    visit_untranslated(body, &mut |lost| {
+        // A part has become a note, which is reported already.
+        if let Untranslated::Field { name, parent } = lost {
+            substitutions.record_substitution(name, SubstitutionAction::Omitted, &parent, 1);
+        }
+    });
     let raw = deserialize_value::<OpenAiToolOptions>(body)?.apply_to_request(raw)?;
     let raw = deserialize_value::<ChatLogprobOptions>(body)?.apply_to(raw)?;
     Ok(ParsedGenerationRequest {

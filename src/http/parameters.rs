@@ -28,21 +28,10 @@ impl RequestParameters {
         body: &Value,
         own_fields: &[&[&str]],
     ) -> Result<Self, ApiError> {
-        let known_fields = [field_names::<GenerationParameters>(), IGNORED];
-        let mut extra = Vec::new();
-        for (name, value) in body.as_object().into_iter().flatten() {
-            let is_known = known_fields.iter().chain(own_fields).any(|it| it.contains(&&**name));
-            match UNSUPPORTED.iter().find(|it| it.0 == name) {
-                _ if is_known
-                    || value.is_null()
-                    || is_reasoning_switch(name, value)
-                    || is_prefill_switch(name, body) => {}
-                Some((_, is_no_op)) if is_no_op(value, body) => {}
-                Some(_) => {
-                    let error = format!("{name} is not supported with this value; omit it");
-                    return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
-                }
-                None => extra.push((name.clone(), value.clone())),
+        for (name, value) in unread_fields(body, own_fields) {
+            if UNSUPPORTED.iter().any(|(it, is_no_op)| it == name && !is_no_op(value, body)) {
+                let error = format!("{name} is not supported with this value; omit it");
+                return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
             }
         }
         let known: GenerationParameters = deserialize_value(body)?;
@@ -55,7 +44,7 @@ impl RequestParameters {
         let reasoning_effort = resolve_reasoning_effort(body, known.reasoning_effort);
         Ok(Self {
             known: GenerationParameters { max_tokens, reasoning_effort, response_format, ..known },
-            extra: extra.into_iter().collect(),
+            extra: extra_parameters(body, own_fields),
         })
     }
 
@@ -120,6 +109,27 @@ impl RequestParameters {
             ..raw
         })
     }
+}
+
+/// Iterates over the top-level fields that have a value, and that are neither common parameters nor in `own_fields`.
+fn unread_fields<'b>(
+    body: &'b Value,
+    own_fields: &[&[&str]],
+) -> impl Iterator<Item = (&'b String, &'b Value)> {
+    let known_fields = [field_names::<GenerationParameters>(), IGNORED];
+    body.as_object().into_iter().flatten().filter(move |(name, value)| {
+        !known_fields.iter().chain(own_fields).any(|it| it.contains(&name.as_str()))
+            && !value.is_null()
+            && !is_reasoning_switch(name, value)
+            && !is_prefill_switch(name, body)
+    })
+}
+
+/// Collects the parameters that the node does not know. `own_fields` are those that the endpoint reads.
+pub(super) fn extra_parameters(body: &Value, own_fields: &[&[&str]]) -> ExtraParameters {
+    let unknown = unread_fields(body, own_fields)
+        .filter(|(name, _)| UNSUPPORTED.iter().all(|it| it.0 != *name));
+    unknown.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Whether a field is one that the node sets itself, because the last message is the assistant's (a prefill).

@@ -129,12 +129,20 @@ pub struct OpenAiFunction {
     /// JSON schema of the arguments. Default: no arguments.
     #[schema(value_type = Option<AnyJson>)]
     pub parameters: Option<Value>,
+    /// Whether a server that can is to constrain the arguments to the schema.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strict: Option<bool>,
 }
 
 impl From<OpenAiFunction> for Tool {
     fn from(function: OpenAiFunction) -> Self {
         let empty_schema = || json!({ "type": "object", "properties": {} });
         let parameters = function.parameters.unwrap_or_else(empty_schema);
-        Self { name: function.name, description: function.description, parameters }
+        Self {
+            name: function.name,
+            description: function.description,
+            parameters,
+            is_strict: function.strict == Some(true),
+        }
     }
 }

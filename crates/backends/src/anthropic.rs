@@ -104,7 +104,7 @@ impl AnthropicServer {
         let response = response.unwrap_or(Err(ServerError::ResponseTimeout(time_limit)))?;
         let mut stream = ProviderStream::new(Api::Messages, response, request, self.timeouts);
         // A self-hosted server shares its cache between accounts, and a hit would confirm another user's prompt.
-        stream.reader.hides_cache_usage = !request.is_outbound && request.cache_salt.is_some();
+
         if request.original.is_none() {
             stream.omitted_parameters.extend(omitted_sampling_parameters(request));
         }
@@ -177,7 +177,7 @@ fn request_body(model: &str, request: &InferenceRequest) -> Value {
     let tools = request.tools.as_deref().map(|it| {
         let tool_json = |it: &Tool| {
             let description = it.description.as_deref().unwrap_or_default();
-            json!({ "name": it.name, "description": description, "input_schema": it.parameters })
+            without_nulls(json!({ "name": it.name, "description": description, "input_schema": it.parameters, "strict": it.is_strict.then_some(true) }))
         };
         it.tools.iter().map(tool_json).collect::<Vec<_>>()
     });

@@ -81,10 +81,13 @@ impl ProviderStream {
         timeouts: ServerTimeouts,
     ) -> Self {
         let is_client_streaming = request.original.as_ref().map(|it| *it.field("stream") == true);
+        let mut reader = AnswerReader::new(api, is_client_streaming == Some(true));
+        // A self-hosted server may share its cache between accounts, and a hit would confirm another's prompt.
+        reader.hides_cache_usage = !request.is_outbound && request.cache_salt.is_some();
         Self {
             response: Some(response),
             body: None,
-            reader: AnswerReader::new(api, is_client_streaming == Some(true)),
+            reader,
             // Providers send nothing while a model reasons or a hosted tool runs.
             timeouts: timeouts
                 .extended_for_tool_calls(request.tools.is_some() || is_client_streaming.is_some()),

@@ -255,7 +255,15 @@ impl OpenAiServer {
         };
         let supports_responses = &self.capabilities.supports_responses;
         if original.api() == Api::Chat {
-            return self.forward(model, request, original).await;
+            return match self.forward(model, request, original).await {
+                // History never fails a request. A chat template's error may have status 500.
+                Err(ServerError::Rejected { status: 400 | 422, .. } | ServerError::Failed(_))
+                    if !request.is_outbound && original.is_translatable =>
+                {
+                    self.translate(model, request).await
+                }
+                result => result,
+            };
         }
         if supports_responses.get() != Some(&false) {
             match self.forward(model, request, original).await {
@@ -286,6 +294,8 @@ impl OpenAiServer {
             includes_usage: original.lacks_stream_usage()
                 && supports_stream_usage.load(Ordering::Relaxed),
             uses_max_completion_tokens: needs_max_completion_tokens.load(Ordering::Relaxed),
+            omitted: if request.is_outbound { &[] } else { &original.denied_to_self_hosted },
+            cache_salt: request.cache_salt.as_deref().filter(|_| !request.is_outbound),
             ..forward::request_edits(model, request)
         };
         let adds_limit = edits.max_tokens.is_some()
@@ -302,6 +312,7 @@ impl OpenAiServer {
                     .fetch_or(edits.uses_max_completion_tokens, Ordering::Relaxed);
                 let mut stream = ProviderStream::new(api, response, request, self.timeouts);
                 stream.reader.is_usage_unrequested = edits.includes_usage;
+                stream.omitted_parameters.extend_from_slice(edits.omitted);
                 stream
                     .omitted_parameters
                     .extend(edits.max_tokens.is_none().then(|| "max_tokens".to_owned()));
@@ -313,6 +324,8 @@ impl OpenAiServer {
             };
             if edits.includes_usage && reason.contains("stream_options") {
                 edits.includes_usage = false;
+            } else if edits.cache_salt.is_some() && reason.contains("cache_salt") {
+                edits.cache_salt = None;
             } else if adds_limit
                 && !edits.uses_max_completion_tokens
                 && reason.contains(MAX_COMPLETION_TOKENS_FIELD)

@@ -30,6 +30,8 @@ pub struct ModelServerConfig {
     pub api_key_file: Option<PathBuf>,
     /// Whether requests are sent with the caller's own API key instead of one of the node.
     pub forward_key: bool,
+    /// Whether a self-hosted OpenAI-compatible server gets every chat completion as it came, as a provider does.
+    pub forward_requests: bool,
     /// Models that the server offers, whatever it lists: names, or prefixes that end in `*`. Empty means those that
     /// it lists.
     pub models: Vec<String>,
@@ -112,6 +114,7 @@ impl Default for ModelServerConfig {
             api_key: None,
             api_key_file: None,
             forward_key: false,
+            forward_requests: false,
             models: Vec::new(),
             usd_per_day: None,
             usd_per_month: None,

@@ -473,6 +473,11 @@ fn validate_servers(
         if server.forward_key && list_config_key == "inference.ollama.servers" {
             return Err(invalid_value_error(key("forward_key"), "is not supported for Ollama"));
         }
+        if server.forward_requests && list_config_key == "inference.ollama.servers" {
+            let reason =
+                "is not supported for Ollama's own API; add the server under inference.openai";
+            return Err(invalid_value_error(key("forward_requests"), reason));
+        }
         if has_budget && !server.is_external() {
             let name = if server.usd_per_day.is_some() { "usd_per_day" } else { "usd_per_month" };
             let reason = "applies only to a provider; add external = true if this server is one";

@@ -733,8 +733,12 @@ mod tests {
     }
 
     fn request_with(stop: &[&str], has_tools: bool) -> InferenceRequest {
-        let tool =
-            Tool { name: "add".into(), description: None, parameters: serde_json::json!({}) };
+        let tool = Tool {
+            name: "add".into(),
+            description: None,
+            parameters: serde_json::json!({}),
+            is_strict: false,
+        };
         let raw = RawInferenceRequest {
             task: Task::from_prompt("a"),
             stop: stop.iter().map(|it| (*it).to_owned()).collect(),

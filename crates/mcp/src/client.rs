@@ -129,6 +129,7 @@ impl McpServer {
                 name: tool.name.into_owned(),
                 description: tool.description.map(String::from),
                 parameters: Value::Object(Arc::unwrap_or_clone(tool.input_schema)),
+                is_strict: false,
             });
             self.tools.store(Some(Arc::new(tools.collect())));
             Ok(session)

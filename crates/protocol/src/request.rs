@@ -4,6 +4,7 @@ mod history;
 mod state;
 #[cfg(test)]
 pub(crate) mod tests;
+mod untranslated;
 
 use std::collections::HashSet;
 use std::mem::take;
@@ -15,6 +16,7 @@ use serde::Serializer as _;
 use serde_json::{Map, Value, json};
 
 pub use self::history::to_anthropic_tool_id;
+pub use self::untranslated::{Untranslated, visit_untranslated};
 use crate::strings::{
     TextEditFn, TextPlace, edit_arguments, edit_json_strings, is_media_data_url, is_opaque,
 };
@@ -59,6 +61,10 @@ pub struct ClientRequest {
     pub betas: Option<String>,
     /// Whether the request can be expressed in other APIs. If not, only a server with the same API can serve it.
     pub is_translatable: bool,
+    /// Whether translation would lose some of it, so that a self-hosted server gets it as it came too.
+    pub prefers_forwarding: bool,
+    /// Names of the top-level fields that a self-hosted server does not get, since it serves other accounts too.
+    pub denied_to_self_hosted: Vec<String>,
     /// Text of each attached file that could be read, under the [`attachment_digest`] of its part.
     pub attachments: Vec<(Digest, Arc<str>)>,
     unread_texts: Vec<String>,
@@ -78,6 +84,10 @@ pub struct RequestEdits<'e> {
     pub seed: Option<u64>,
     /// Whether to request the usage of a streamed chat completion, which is otherwise not reported.
     pub includes_usage: bool,
+    /// Names of the top-level fields to leave out.
+    pub omitted: &'e [String],
+    /// The account's part of the prompt cache of a self-hosted server.
+    pub cache_salt: Option<&'e str>,
 }
 
 impl ClientRequest {
@@ -94,6 +104,8 @@ impl ClientRequest {
             omitted_hosted_tools: Vec::new(),
             betas: None,
             is_translatable: true,
+            prefers_forwarding: false,
+            denied_to_self_hosted: Vec::new(),
             attachments: Vec::new(),
             unread_texts: Vec::new(),
             text_bytes: 0,
@@ -321,8 +333,10 @@ impl ClientRequest {
             options.insert("include_usage".to_owned(), true.into());
             edited.push(("stream_options", options.into()));
         }
+        edited.extend(edits.cache_salt.map(|it| ("cache_salt", it.into())));
         let edit_of = |name: &str| edited.iter().find(|it| it.0 == name).map(|it| &it.1);
-        let kept = self.body.iter().map(|(name, it)| (name.as_str(), edit_of(name).unwrap_or(it)));
+        let kept = self.body.iter().filter(|it| !edits.omitted.contains(it.0));
+        let kept = kept.map(|(name, it)| (name.as_str(), edit_of(name).unwrap_or(it)));
         let added = edited.iter().filter(|it| !self.body.contains_key(it.0));
         let mut bytes = Vec::new();
         // Cannot fail: the keys are strings.

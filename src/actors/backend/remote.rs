@@ -620,16 +620,27 @@ impl RemoteBackend {
         self.check_capabilities(&request, model)?;
         let issuer = self.reasoning_issuer(&model.name);
         request.retain_reasoning_state(|it| it.issuer == issuer);
+        let mut is_strict_omitted = false;
         let result = loop {
             let result = self
                 .generate_with_failover(&request, model, chunks.as_ref(), started_at, deadline)
                 .await;
+            let Err(AnswerInterruption::Server(ServerError::Rejected {
+                status: 400 | 422,
+                reason,
+            })) = &result
+            else {
+                break result;
+            };
+            // Each provider allows another subset of JSON Schema in a strict tool. One in the client's own API is right.
+            let is_about_schema =
+                ["strict", "schema"].iter().any(|it| reason.to_lowercase().contains(it));
+            if is_about_schema && request.original.is_none() && request.relax_strict_tools() {
+                is_strict_omitted = true;
+                continue;
+            }
             // A signature may cover messages that have changed since, and history must never fail a request.
-            let is_rejected = matches!(
-                result,
-                Err(AnswerInterruption::Server(ServerError::Rejected { status: 400 | 422, .. }))
-            );
-            if request.retain_reasoning_state(|_| !is_rejected) == 0 {
+            if request.retain_reasoning_state(|_| false) == 0 {
                 break result;
             }
         };
@@ -689,6 +700,7 @@ impl RemoteBackend {
         if request.logprobs.is_some() && lacks_logprobs {
             return Err(self.unsupported_error("logprobs", model, no_logprobs));
         }
+        answer.end.omitted_parameters.extend(is_strict_omitted.then(|| "strict".to_owned()));
         // Providers need the state only while a turn goes on, and simple clients expect nothing but text.
         let items = std::mem::take(&mut answer.end.reasoning_items);
         let state =

@@ -717,11 +717,13 @@ impl<'r> FailoverRunner<'r> {
             client_id: client_storage_id(hold.client, &hold.reservation.account),
             priority: hold.reservation.priority,
         }));
-        // Providers differ in whether they accept a seed, and none lets its answers be checked.
-        let is_provider = backend.kind == "anthropic"
+        // Providers differ in whether they accept a seed, and none lets its answers be checked. A forwarded request
+        // gets nothing that the client did not send.
+        let omits_seed = is_forwarded
+            || backend.kind == "anthropic"
             || outbound.is_some() && matches!(backend.addr, BackendAddr::Actor(_));
         next_request.sampling.seed =
-            next_request.sampling.seed.or(history.default_seed.filter(|_| !is_provider));
+            next_request.sampling.seed.or(history.default_seed.filter(|_| !omits_seed));
         let sampling = Box::new(next_request.sampling.clone());
         // Record before sending, so that a restart cannot lose the entry.
         if let Some(outbound) = &outbound {

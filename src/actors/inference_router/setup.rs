@@ -32,6 +32,8 @@ pub struct ServerRules {
     pub external_host: Option<String>,
     /// The APIs in which it gets requests as the client sent them.
     pub forwarded_apis: &'static [Api],
+    /// Whether it also gets those as they came of which translation would lose something.
+    pub forwards_on_demand: bool,
     /// The models that it offers besides those that it lists.
     pub catalog: ModelCatalog,
     /// Name of the server in the usage ledger, for requests that it sends outside the owner's network.
@@ -87,6 +89,7 @@ impl RoutingRules {
             let rules = ServerRules {
                 external_host: server.external_host(),
                 forwarded_apis: server.forwarded_apis(),
+                forwards_on_demand: server.forwards_on_demand(),
                 catalog: server.catalog(),
                 ledger_name: server.ledger_name(),
                 prices: PriceList {

@@ -532,6 +532,7 @@ fn parse_tool_definition(
                     "properties": { CUSTOM_INPUT: { "type": "string" } },
                     "required": [CUSTOM_INPUT],
                 }),
+                is_strict: false,
             }
         }
         Some(

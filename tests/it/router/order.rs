@@ -100,7 +100,12 @@ async fn incapable_backends_are_skipped_and_reported_if_none_remains() {
         )
     };
     let tools = || RawInferenceRequest {
-        tools: vec![Tool { name: "f".into(), description: None, parameters: json!({}) }],
+        tools: vec![Tool {
+            name: "f".into(),
+            description: None,
+            parameters: json!({}),
+            is_strict: false,
+        }],
         ..raw_request(None)
     };
     let edge = || ScriptedBackend::new("edge", Tier::Edge, &[unsupported()]);
@@ -127,7 +132,12 @@ async fn an_answer_that_violates_its_format_is_rejected() {
         ),
         (
             RawInferenceRequest {
-                tools: vec![Tool { name: "f".into(), description: None, parameters: json!({}) }],
+                tools: vec![Tool {
+                    name: "f".into(),
+                    description: None,
+                    parameters: json!({}),
+                    is_strict: false,
+                }],
                 tool_choice: ToolChoice::Required,
                 ..raw_request(None)
             },

@@ -114,16 +114,22 @@ impl ConfiguredServer {
         key.map(Some).ok_or_else(|| error("file contains no valid API key".to_owned()))
     }
 
-    /// Returns the APIs in which the server gets requests as the client sent them.
+    /// Returns the APIs in which the server gets every request as the client sent it.
     ///
-    /// A self-hosted OpenAI-compatible server gets none: its chat template and its answers often need the repairs
-    /// that translation makes.
+    /// By default, a self-hosted OpenAI-compatible server has none: its chat template and its answers often need the
+    /// repairs that translation makes. See [`Self::forwards_on_demand`].
     pub fn forwarded_apis(&self) -> &'static [Api] {
         match self.kind {
             ServerKind::Anthropic => &[Api::Messages],
             ServerKind::OpenAi if self.external_host().is_some() => &[Api::Chat, Api::Responses],
+            ServerKind::OpenAi if self.config.forward_requests => &[Api::Chat],
             ServerKind::OpenAi | ServerKind::Ollama => &[],
         }
+    }
+
+    /// Whether the server gets those chat completions as they came of which translation would lose something.
+    pub fn forwards_on_demand(&self) -> bool {
+        self.kind == ServerKind::OpenAi && self.forwarded_apis().is_empty()
     }
 
     /// Returns the server's routing tier. An external server is in the pool tier, whatever is configured.

@@ -611,6 +611,9 @@ pub(crate) fn tool_json(tool: &Tool) -> Value {
     if let Some(description) = &tool.description {
         function["description"] = description.as_str().into();
     }
+    if tool.is_strict {
+        function["strict"] = true.into();
+    }
     json!({ "type": "function", "function": function })
 }
 

@@ -27,11 +27,8 @@ pub(super) fn request_body(
     // The fields of a chat completion that this API has too, and the node's reading does not.
     let original = |name: &str| request.original.as_ref().map_or(&Value::Null, |it| it.field(name));
     let tool_json = |tool: &Tool| {
-        let mut definitions =
-            original("tools").as_array().into_iter().flatten().map(|it| &it["function"]);
-        // This API's default is true, which would make every property required.
-        let is_strict = definitions.any(|it| it["name"] == *tool.name && it["strict"] == true);
-        json!({ "type": "function", "name": tool.name, "description": tool.description, "parameters": tool.parameters, "strict": is_strict })
+        // This API's default for `strict` is true, which would make every property required.
+        json!({ "type": "function", "name": tool.name, "description": tool.description, "parameters": tool.parameters, "strict": tool.is_strict })
     };
     let format = match request.format.as_deref() {
         Some(StructuredOutputFormat::JsonSchema(schema)) => Some(

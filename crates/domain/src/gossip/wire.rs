@@ -379,8 +379,12 @@ mod tests {
 
     #[test]
     fn inference_request_round_trips_between_peers() {
-        let tool =
-            Tool { name: "add".into(), description: None, parameters: serde_json::json!({}) };
+        let tool = Tool {
+            name: "add".into(),
+            description: None,
+            parameters: serde_json::json!({}),
+            is_strict: false,
+        };
         let raw = RawInferenceRequest {
             task: Task::Chat(vec![
                 ChatMessage::system("be brief"),

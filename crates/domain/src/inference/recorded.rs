@@ -205,6 +205,7 @@ impl InferenceRequest {
                 name: it.name.clone(),
                 description: it.description.clone(),
                 parameters: parse(&it.parameters)?,
+                is_strict: false,
             })
         };
         let messages =
@@ -330,7 +331,12 @@ mod tests {
         let call = ToolCall { id: "c".into(), name: "add".into(), arguments: "{}".into() };
         let parameters = json!({ "properties": { "b": { "maximum": u64::MAX }, "a": {} } });
         let raw = RawInferenceRequest {
-            tools: vec![Tool { name: "add".into(), description: None, parameters }],
+            tools: vec![Tool {
+                name: "add".into(),
+                description: None,
+                parameters,
+                is_strict: false,
+            }],
             format: Some(StructuredOutputFormat::JsonObject),
             temperature: Some(0.0),
             logit_bias: [(7, -1.0)].into(),

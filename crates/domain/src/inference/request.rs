@@ -782,6 +782,7 @@ mod tests {
             name: name.into(),
             description: None,
             parameters: serde_json::json!({ "type": "object" }),
+            is_strict: false,
         };
         let callable_tools = |tool_choice| {
             let raw =

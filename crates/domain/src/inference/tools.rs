@@ -50,6 +50,9 @@ pub struct Tool {
     pub description: Option<String>,
     /// JSON schema of the arguments; an object.
     pub parameters: Value,
+    /// Whether a server is asked to constrain the arguments to the schema (`strict`). Members do not get it.
+    #[serde(skip)]
+    pub is_strict: bool,
 }
 
 /// Whether a model has to call a tool.
@@ -185,6 +188,16 @@ impl ToolCallingOptions {
 }
 
 impl InferenceRequest {
+    /// Makes no tool [strict](Tool::is_strict). Returns whether one was.
+    pub fn relax_strict_tools(&mut self) -> bool {
+        let Some(options) = self.tools.as_mut().filter(|it| it.tools.iter().any(|it| it.is_strict))
+        else {
+            return false;
+        };
+        std::sync::Arc::make_mut(options).tools.iter_mut().for_each(|it| it.is_strict = false);
+        true
+    }
+
     /// Rewrites a request that requires a tool call into a structured output request; `None` if no call is required.
     ///
     /// The tools are described in the system prompt, and the answer must follow the JSON schema of a tool call
@@ -355,8 +368,12 @@ mod tests {
             "required": ["at"],
             "$defs": { "Point": { "type": "array", "items": { "type": "integer" } } },
         });
-        let tool =
-            |name: &str, parameters| Tool { name: name.into(), description: None, parameters };
+        let tool = |name: &str, parameters| Tool {
+            name: name.into(),
+            description: None,
+            parameters,
+            is_strict: false,
+        };
         let tools = vec![tool("none", json!({ "type": "object" })), tool("draw", nested)];
         let tools = ToolCallingOptions { tools, must_call: true, is_parallel: None };
         let format = StructuredOutputFormat::JsonSchema(tools.tool_call_json_schema());

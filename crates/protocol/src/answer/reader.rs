@@ -262,7 +262,17 @@ impl AnswerReader {
             self.usage
                 .extend(object.get("service_tier").map(|it| ("service_tier".into(), it.clone())));
         }
-        if self.hides_cache_usage && object["usage"].is_object() {
+        if self.hides_cache_usage && self.api == Api::Chat {
+            // llama.cpp reports the hits in `timings` and `__verbose` too.
+            for (parent, name) in
+                [("/usage", "prompt_tokens_details"), ("", "timings"), ("", "__verbose")]
+            {
+                object
+                    .pointer_mut(parent)
+                    .and_then(Value::as_object_mut)
+                    .map(|it| it.shift_remove(name));
+            }
+        } else if self.hides_cache_usage && object["usage"].is_object() {
             let usage = Value::Object(self.usage.clone());
             object["usage"] = json!({
                 "input_tokens": anthropic_input_tokens(&usage).unwrap_or(0),
