@@ -153,26 +153,26 @@ fn is_reasoning_switch(name: &str, value: &Value) -> bool {
 /// A switch set to off overrides everything. A switch set to on selects `medium` if no level is given, because some
 /// chat templates enable reasoning only on request.
 fn resolve_reasoning_effort(body: &Value, explicit_effort: Option<String>) -> Option<String> {
-    const SWITCH_POINTERS: [&str; 6] = [
-        "/chat_template_kwargs/enable_thinking",
-        "/chat_template_kwargs/thinking",
-        "/enable_thinking",
-        "/reasoning/enabled",
-        "/think",
-        "/thinking/type",
+    const SWITCH_PATHS: [&[&str]; 6] = [
+        &["chat_template_kwargs", "enable_thinking"],
+        &["chat_template_kwargs", "thinking"],
+        &["enable_thinking"],
+        &["reasoning", "enabled"],
+        &["think"],
+        &["thinking", "type"],
     ];
-    const EFFORT_POINTERS: [&str; 4] = [
-        "/reasoning/effort",
-        "/output_config/effort",
-        "/chat_template_kwargs/reasoning_effort",
-        "/think",
+    const EFFORT_PATHS: [&[&str]; 4] = [
+        &["reasoning", "effort"],
+        &["output_config", "effort"],
+        &["chat_template_kwargs", "reasoning_effort"],
+        &["think"],
     ];
-    let switches = || SWITCH_POINTERS.iter().filter_map(|pointer| body.pointer(pointer));
+    let find = |path: &[&str]| path.iter().try_fold(body, |value, key| value.get(key));
+    let switches = || SWITCH_PATHS.iter().filter_map(|path| find(path));
     if switches().any(|it| *it == false || it == "disabled") {
         return Some("none".to_owned());
     }
-    let effort_from_alias =
-        || EFFORT_POINTERS.iter().find_map(|pointer| body.pointer(pointer)?.as_str());
+    let effort_from_alias = || EFFORT_PATHS.iter().find_map(|path| find(path)?.as_str());
     let effort_from_switch =
         || switches().any(|it| *it == true || it == "enabled").then_some("medium");
     explicit_effort.or_else(|| effort_from_alias().or_else(effort_from_switch).map(str::to_owned))

@@ -46,7 +46,7 @@ pub(super) async fn query_decision_model(
     };
     // The stream pops events from the back, so they are listed in reverse order.
     Ok(OpenAiStream::Complete(vec![
-        GenerationEvent::End(end),
+        GenerationEvent::from(end),
         GenerationEvent::Text(answers.to_string()),
     ]))
 }

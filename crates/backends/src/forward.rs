@@ -269,7 +269,7 @@ impl ProviderStream {
             })
         });
         crate::upstream::drain_in_background(self.response.take());
-        Ok(GenerationEvent::End(end))
+        Ok(GenerationEvent::from(end))
     }
 }
 

@@ -212,7 +212,7 @@ impl ModelServer {
                 }
             };
             return Ok(ServerStream::OpenAi(openai::OpenAiStream::Complete(vec![
-                GenerationEvent::End(end),
+                GenerationEvent::from(end),
             ])));
         }
         let prefilled = request.prefix.as_ref().map(|prefix| {

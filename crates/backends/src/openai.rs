@@ -526,7 +526,7 @@ impl OpenAiServer {
             .as_str()
             .filter(|it| !it.is_empty())
             .map(|it| GenerationEvent::Text(it.to_owned()));
-        Ok(OpenAiStream::Complete([GenerationEvent::End(end)].into_iter().chain(text).collect()))
+        Ok(OpenAiStream::Complete([GenerationEvent::from(end)].into_iter().chain(text).collect()))
     }
 
     /// Computes the embeddings or rerank scores of a task. The server truncates or rejects overlong inputs.

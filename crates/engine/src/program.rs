@@ -498,7 +498,7 @@ fn serve_connection(
                         "this model is an encoder and cannot generate text".to_owned(),
                     )),
                 };
-                return finish_response(connection, &end.map(GenerationEvent::End));
+                return finish_response(connection, &end.map(GenerationEvent::from));
             }
         };
         let (slot, may_reuse_cache) = match task {
@@ -541,7 +541,7 @@ fn serve_connection(
             generate_in_slot(model, &request, limits, &mut cache, on_prefill, on_text, &should_stop)
         };
         let end_event = catch_panic(work).map(|generated| {
-            GenerationEvent::End(GenerationEndEvent {
+            GenerationEvent::from(GenerationEndEvent {
                 prompt_tokens: Some(generated.prompt_tokens),
                 cached_tokens: generated.cached_tokens,
                 completion_tokens: Some(generated.completion_tokens),

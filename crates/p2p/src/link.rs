@@ -116,11 +116,13 @@ impl PeerRoutingEntry {
     }
 
     /// Returns the peer that occupies this entry of the router's peer table, if it is available for inference.
+    #[inline] // Routing calls it for every entry, and this crate is not optimized in `release`.
     pub fn current_peer(&self) -> Option<Arc<AvailablePeer>> {
         self.peer.load_full()
     }
 
     /// Whether this entry of the router's peer table has no available peer.
+    #[inline]
     pub fn is_vacant(&self) -> bool {
         self.peer.load().is_none()
     }

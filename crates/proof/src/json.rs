@@ -13,6 +13,7 @@ use serde_json::{Map, Number, Value};
 
 use self::read::{JsonReader, JsonValueBuilder, ValidateOnlyBuilder};
 pub use self::text::JsonText;
+pub use self::write::write_string;
 
 /// Maximum nesting depth of arrays and objects. Enough for real documents, and safe for recursion on any stack.
 pub const DEPTH_MAX: usize = 64;

@@ -260,7 +260,7 @@ impl<'r> PartialAnswer<'r> {
                 }
                 GenerationEvent::End(end) => {
                     self.reasoning_overlap.finish().and(self.text_overlap.finish())?;
-                    return self.finish(end).await;
+                    return self.finish(*end).await;
                 }
             };
             match chunk {

@@ -131,13 +131,13 @@ impl RouterService {
         }
         // No affinity for a first turn: it goes to any free backend, however often it was sent before.
         let conversation = Some(conversation).filter(|_| !request.task.history().is_empty());
-        let loads = self.pool.backend_loads(model, conversation);
-        let to_candidate = |index: &usize| RouteCandidate {
+        let loads = self.pool.backend_loads(&indices, model, conversation);
+        let to_candidate = |(index, status): (&usize, _)| RouteCandidate {
             tier: scopes[*index].tier,
-            status: loads[*index],
+            status,
             is_last_resort: scopes[*index].model == ModelPresence::Empty,
         };
-        let candidates: Vec<_> = indices.iter().map(to_candidate).collect();
+        let candidates: Vec<_> = indices.iter().zip(loads).map(to_candidate).collect();
         let overflow = self.pool.rules().overflow;
         let steps =
             route::plan_route(tier, request.complexity, &candidates, round_robin_counter, overflow);

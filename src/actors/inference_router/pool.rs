@@ -223,6 +223,7 @@ impl BackendPool {
     /// that has the chat in its prompt cache.
     pub(super) fn backend_loads(
         &self,
+        indices: &[usize],
         model: Option<&str>,
         conversation: Option<ConversationPrefixHash>,
     ) -> Vec<BackendLoad> {
@@ -234,7 +235,7 @@ impl BackendPool {
             time_to_first_token: backend_state.ttft_window.percentile(50),
             has_cached_prefix: last_backend == Some(index),
         };
-        state.backends.iter().enumerate().map(to_load).collect()
+        indices.iter().map(|it| (*it, &state.backends[*it])).map(to_load).collect()
     }
 
     pub(super) fn set_concurrency_limit(&self, index: usize, concurrency_limit: usize) {

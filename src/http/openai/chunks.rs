@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use crate::http::error::ApiError;
 use crate::http::error_format;
 use crate::http::generation::{
-    AnswerWithRequestChanges, ResponseEncoder, json_with_prefix_and_suffix, sse_event,
+    AnswerWithRequestChanges, ResponseEncoder, sse_event,
 };
 use crate::http::openai::completion_response::{
     BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, FinishedCompletion,
@@ -243,9 +243,12 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
             let (before, after) = empty.rsplit_once("\"\"").unwrap_or_default();
             (before.to_owned(), after.to_owned())
         });
-        let event = json_with_prefix_and_suffix(&[&before], &text, &after);
+        let mut event = Vec::with_capacity(before.len() + 2 * text.len() + 2 + after.len());
+        event.extend_from_slice(before.as_bytes());
+        bizra_proof::json::write_string(&text, &mut event);
+        event.extend_from_slice(after.as_bytes());
         self.text_template = Some((before, after));
-        event
+        String::from_utf8(event).unwrap_or_default()
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {

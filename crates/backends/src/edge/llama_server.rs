@@ -541,7 +541,7 @@ impl LlamaServer {
         request: &InferenceRequest,
         now: Timestamp,
     ) -> Result<PreparedRequest, ServerError> {
-        let complete = |end| OpenAiStream::Complete(vec![GenerationEvent::End(end)]);
+        let complete = |end| OpenAiStream::Complete(vec![GenerationEvent::from(end)]);
         if let Task::Decision(questions) = &*request.task {
             let questions = self.escaper.escape(questions).unwrap_or_else(|| questions.clone());
             let send = async move |server: Arc<Self>, _, _| {

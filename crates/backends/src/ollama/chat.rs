@@ -109,7 +109,7 @@ impl OllamaStream {
                 let model = self.parser.model.take();
                 let end =
                     GenerationEndEvent { prompt_tokens, completion_tokens, logprobs, model, ..end };
-                Some(GenerationEvent::End(end))
+                Some(GenerationEvent::from(end))
             }
         }
     }

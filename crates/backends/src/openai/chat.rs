@@ -176,6 +176,17 @@ impl OpenAiEventStream {
 
     fn handle_event(&mut self, event: &SseEvent) -> Result<Option<GenerationEvent>, ServerError> {
         if let Some(text) = self.template.read(event) {
+            // Nearly every chunk is text that needs no more than its limit.
+            let ResponsePostprocessOptions { prefill, is_tool_call, records_tokens, .. } =
+                &self.options;
+            let is_plain = prefill.is_empty()
+                && !is_tool_call
+                && !records_tokens
+                && self.stop_decoder.is_none();
+            if is_plain && self.received_bytes + text.len() <= TEXT_BYTES_MAX {
+                self.received_bytes += text.len();
+                return Ok(Some(GenerationEvent::Text(text)));
+            }
             return self.handle_delta(ChunkDelta { text, ..ChunkDelta::default() });
         }
         let delta = match parse_event(event)? {
@@ -302,7 +313,7 @@ impl OpenAiEventStream {
         let stop_sequence = self.stop_sequence.take();
         let end = build_generation_end_event(finish_reason, self.usage, calls.collect());
         let (token_texts, model) = (std::mem::take(&mut self.token_texts), self.model.take());
-        GenerationEvent::End(GenerationEndEvent {
+        GenerationEvent::from(GenerationEndEvent {
             logprobs,
             stop_sequence,
             token_texts,
@@ -440,7 +451,7 @@ pub(super) async fn read_complete_response(
     Ok([
         GenerationEvent::Reasoning(delta.reasoning),
         GenerationEvent::Text(text),
-        GenerationEvent::End(end),
+        GenerationEvent::from(end),
     ])
 }
 

@@ -77,7 +77,6 @@ pub enum ServerError {
 
 /// An event in the response stream of a model server or an engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "events are moved once, and never collected")]
 pub enum GenerationEvent {
     /// Progress of the prefill, before any token is generated.
     Prompt {
@@ -96,8 +95,8 @@ pub enum GenerationEvent {
     ToolCallToken,
     /// A token of text was generated, which may begin a stop string. It is part of the next chunk otherwise.
     WithheldToken,
-    /// End of the answer.
-    End(GenerationEndEvent),
+    /// End of the answer. Boxed, since every token moves a value of this type through several layers.
+    End(Box<GenerationEndEvent>),
     /// An event of a provider, for a client with the same API.
     #[serde(skip)]
     Forwarded(Box<Event>),
@@ -138,6 +137,12 @@ pub struct GenerationEndEvent {
     /// The signed or encrypted reasoning of a translated answer, in the provider's form.
     #[serde(skip)]
     pub reasoning_items: Vec<Value>,
+}
+
+impl From<GenerationEndEvent> for GenerationEvent {
+    fn from(end: GenerationEndEvent) -> Self {
+        Self::End(Box::new(end))
+    }
 }
 
 impl GenerationEndEvent {

@@ -18,6 +18,18 @@ pub(super) fn prefix_len_needing_no_escape(bytes: &[u8]) -> usize {
     at + bytes[at..].iter().position(is_special).unwrap_or(bytes.len() - at)
 }
 
+/// Returns a mask with bit `i` set if `block[i]` is a quote, a backslash or a control character.
+#[inline]
+pub(super) fn escape_mask(block: &[u8; 64]) -> u64 {
+    /// Multiplying by this gathers the lowest bit of each byte in the highest byte.
+    const GATHER: u64 = 0x0102_0408_1020_4080;
+    // Without branches, so that the compiler uses vector instructions.
+    let flags = block.map(|it| u8::from((it < 0x20) | (it == b'"') | (it == b'\\')));
+    let words =
+        flags.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it).wrapping_mul(GATHER) >> 56);
+    words.enumerate().fold(0, |mask, (index, bits)| mask | bits << (8 * index))
+}
+
 /// Returns a mask whose lowest set bit marks the first quote, backslash or control character among the eight bytes of
 /// `eight_bytes`. Higher bits may be set spuriously.
 #[inline]

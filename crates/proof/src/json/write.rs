@@ -8,7 +8,7 @@ use std::io::Write;
 
 use serde_json::{Map, Number, Value};
 
-use super::scan::prefix_len_needing_no_escape;
+use super::scan::{escape_mask, prefix_len_needing_no_escape};
 use super::{DEPTH_MAX, JsonErrorKind, check_number};
 
 /// Writes a value with at most `depth_left` further levels of nesting.
@@ -124,9 +124,27 @@ pub(super) fn write_number(number: &Number, out: &mut Vec<u8>) -> Result<(), Jso
     if is_written { Ok(()) } else { Err(JsonErrorKind::NumberRange) }
 }
 
-pub(super) fn write_string(text: &str, out: &mut Vec<u8>) {
+/// Appends `text` as a JSON string, with its quotes. The form is both canonical and that of `serde_json`.
+pub fn write_string(text: &str, out: &mut Vec<u8>) {
     out.push(b'"');
     let mut rest = text.as_bytes();
+    // Source code has an escape in every line. Copying 64 bytes and cutting them back is faster than copying each run.
+    while let Some(window) = rest.first_chunk::<128>()
+        && let Some(block) = window.first_chunk()
+    {
+        let (mut mask, mut start) = (escape_mask(block), 0);
+        loop {
+            let (end, len) = (mask.trailing_zeros() as usize, out.len());
+            out.extend_from_slice(&window[start..start + 64]);
+            out.truncate(len + end - start);
+            if mask == 0 {
+                break;
+            }
+            write_escape(window[end], out);
+            (mask, start) = (mask & (mask - 1), end + 1);
+        }
+        rest = &rest[64..];
+    }
     loop {
         let (plain, special) = rest.split_at(prefix_len_needing_no_escape(rest));
         out.extend_from_slice(plain);
