@@ -25,6 +25,7 @@ use bizra_os::clock;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::{EnvelopeId, format_timestamp};
 use bizra_proof::json::JsonText;
+use bizra_protocol::request::is_empty_value;
 use futures_util::StreamExt;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use hyper::{HeaderMap, StatusCode};
@@ -44,8 +45,8 @@ use crate::http::generation::{
     json_with_prefix_and_suffix,
 };
 use crate::http::history::{
-    ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, UnreadableContentSubstitutions,
-    trailing_user_message_index,
+    ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction,
+    UnreadableContentSubstitutions, trailing_user_message_index,
 };
 use crate::http::models::parse_model_name;
 use crate::http::openai::completion_response::FinishedCompletion;
@@ -137,6 +138,10 @@ pub(in crate::http) struct OllamaCommonRequestFields {
     /// Log probability options. Results are returned in the final line.
     #[serde(flatten)]
     logprobs: ChatLogprobOptions,
+    /// Other fields are left out and reported.
+    #[serde(flatten)]
+    #[schema(ignore)]
+    unknown: Map<String, Value>,
 }
 
 /// Ollama chat request.
@@ -501,9 +506,13 @@ impl OllamaCommonRequestFields {
     fn into_request_and_encoder(
         self,
         raw: RawInferenceRequest,
-        substitutions: UnreadableContentSubstitutions,
+        mut substitutions: UnreadableContentSubstitutions,
         is_generate_endpoint: bool,
     ) -> Result<(ParsedGenerationRequest, OllamaEncoder), ApiError> {
+        // Ollama's own client sends every field, also empty ones.
+        for (name, _) in self.unknown.iter().filter(|(_, it)| !is_empty_value(it)) {
+            substitutions.record_substitution(name, SubstitutionAction::Omitted, name, 1);
+        }
         let mut options = self.options.unwrap_or_default();
         let context_tokens =
             options.get("num_ctx").and_then(|tokens| usize::try_from(tokens.as_u64()?).ok());

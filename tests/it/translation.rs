@@ -12,12 +12,12 @@ use crate::support::scripted::{
 /// The signed or encrypted bytes in a provider's reasoning.
 const SIGNATURE: &str = "c2lnbmF0dXJl";
 
-fn omitted(response: &Value) -> Vec<&str> {
+pub(crate) fn omitted(response: &Value) -> Vec<&str> {
     let substitutions = response["bizra"]["substitutions"].as_array().into_iter().flatten();
     substitutions.filter_map(|it| it["type"].as_str()).collect()
 }
 
-fn last_request(setup: &ScriptedNode) -> Value {
+pub(crate) fn last_request(setup: &ScriptedNode) -> Value {
     setup.mock.requests.lock().unwrap().last().unwrap().0.clone()
 }
 
@@ -200,7 +200,7 @@ fn refer_to_responses() -> Script {
     )
 }
 
-fn rejection(message: &str) -> Script {
+pub(crate) fn rejection(message: &str) -> Script {
     Script::Answer(400, &[], json!({ "error": { "message": message } }).to_string())
 }
 
@@ -396,5 +396,41 @@ async fn a_response_has_the_fields_that_open_responses_requires() {
     }
     let reference = body(RESPONSES, json!([user("Hello."), { "id": "msg_1" }, user("Again.")]));
     assert_eq!(setup.client.post(RESPONSES, &reference).await.0, 400);
+    setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_strict_tool_stays_strict_unless_the_server_rejects_its_schema() {
+    let setup = scripted_node(false, |_| ()).await;
+    let schema = json!({ "type": "object" });
+    for (path, tool) in [
+        (
+            CHAT,
+            json!({ "type": "function", "function": { "name": "f", "parameters": schema, "strict": true } }),
+        ),
+        (
+            RESPONSES,
+            json!({ "type": "function", "name": "f", "parameters": schema, "strict": true }),
+        ),
+        (MESSAGES, json!({ "name": "f", "input_schema": schema, "strict": true })),
+    ] {
+        let request = with(hello(path), json!({ "tools": [tool] }));
+        let (response, sent) = setup.round_trip(path, &request).await;
+        assert_eq!(sent["tools"][0]["function"]["strict"], true, "{sent}");
+        assert!(omitted(&response).is_empty(), "{response}");
+        setup.mock.script(rejection("Invalid schema for function 'f'"));
+        let (response, _) = setup.round_trip(path, &request).await;
+        assert!(last_request(&setup)["tools"][0]["function"]["strict"].is_null());
+        assert_eq!(omitted(&response), ["strict"]);
+    }
+    setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn unknown_fields_of_an_ollama_request_are_reported() {
+    let setup = scripted_node(false, |_| ()).await;
+    let fields = json!({ "x_unknown": 1, "x_empty": [], "logprobs": false, "keep_alive": 5 });
+    let (response, _) = setup.round_trip(OLLAMA, &with(hello(OLLAMA), fields)).await;
+    assert_eq!(omitted(&response), ["x_unknown"], "{response}");
     setup.node.shutdown().await;
 }

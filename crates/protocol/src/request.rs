@@ -16,7 +16,7 @@ use serde::Serializer as _;
 use serde_json::{Map, Value, json};
 
 pub use self::history::to_anthropic_tool_id;
-pub use self::untranslated::{Untranslated, visit_untranslated};
+pub use self::untranslated::{Untranslated, is_empty_value, visit_untranslated};
 use crate::strings::{
     TextEditFn, TextPlace, edit_arguments, edit_json_strings, is_media_data_url, is_opaque,
 };

@@ -89,10 +89,13 @@ fn visit_fields<'b>(
     visit: &mut dyn FnMut(Untranslated<'b>),
 ) {
     for (name, value) in object.as_object().into_iter().flatten() {
-        let is_empty =
-            || value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty);
-        if !is_known(name) && name != "cache_control" && !is_empty() {
+        if !is_known(name) && name != "cache_control" && !is_empty_value(value) {
             visit(Untranslated::Field { name, parent: path() });
         }
     }
+}
+
+/// Whether a field is `null`, or an empty string or list, so that nothing is lost with it.
+pub fn is_empty_value(value: &Value) -> bool {
+    value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty)
 }
