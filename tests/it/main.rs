@@ -55,6 +55,7 @@ mod restarts;
 mod router;
 mod schedules;
 mod secrets;
+mod self_hosted;
 mod sharing;
 mod stress;
 mod suites;

@@ -219,7 +219,7 @@ impl BackendPool {
         state.request_count
     }
 
-    /// Returns the load of each backend. `conversation` is set when a request continues a chat, to mark the backend
+    /// Returns the load of each backend in `indices`. `conversation` is set when a request continues a chat, to mark the backend
     /// that has the chat in its prompt cache.
     pub(super) fn backend_loads(
         &self,

@@ -13,9 +13,7 @@ use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
 use crate::http::error_format;
-use crate::http::generation::{
-    AnswerWithRequestChanges, ResponseEncoder, sse_event,
-};
+use crate::http::generation::{AnswerWithRequestChanges, ResponseEncoder, sse_event};
 use crate::http::openai::completion_response::{
     BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, FinishedCompletion,
     OpenAiUsage, build_response, now_unix_s, to_reasoning_details,

@@ -228,6 +228,11 @@ proptest! {
     }
 
     #[test]
+    fn long_strings_are_escaped_as_serde_json_does(text in r#"([a-z ]{0,70}[\x00-\x20"\\\x7f\u{e9}]{0,3}){0,12}"#) {
+        prop_assert_eq!(to_compact_bytes(&json!(text)), serde_json::to_vec(&text)?);
+    }
+
+    #[test]
     fn compact_bytes_match_serde_json(value in any_json(), text: String, number: u64) {
         let value = json!({ "z": value, "text": text, "a": [number, -0.0, 1e300] });
         let expected = serde_json::to_vec(&value)?;
