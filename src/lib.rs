@@ -62,6 +62,7 @@ pub mod messages {
     pub mod pattern_memory;
     pub(crate) mod personal_data;
     pub mod preferences;
+    pub mod request_records;
     pub(crate) mod requests;
     pub mod secrets;
     pub mod store;
@@ -87,6 +88,7 @@ pub mod actors {
     pub mod models;
     pub mod pattern_memory;
     pub mod preferences;
+    pub mod request_records;
     pub mod secrets;
     pub mod store;
 }
@@ -156,6 +158,7 @@ pub mod http {
     pub mod rate_limit;
     pub mod request_id;
     mod request_log;
+    mod request_records;
     mod rerank;
     pub mod router;
     mod secrets;

@@ -41,7 +41,7 @@ use crate::actors::config::{self as config_actor, ConfigActor};
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
     agents, audit, backend, cluster, consensus, envelope, gate_chain, gossip, hunter, identity,
-    ledger, models, pattern_memory, preferences, secrets, store,
+    ledger, models, pattern_memory, preferences, request_records, secrets, store,
 };
 use crate::adapters::constitution_file::read;
 use crate::adapters::webhook::Webhook;
@@ -55,6 +55,7 @@ use crate::messages::addr::Deadline;
 use crate::messages::event::{EventBus, Topic};
 use crate::messages::gate_chain::ConstitutionReloadError;
 use crate::messages::handles::ActorHandles;
+use crate::messages::request_records::RequestTracker;
 use crate::metrics::{Metrics, StoreStatus};
 use crate::reloadable::Reloadable;
 use crate::supervisor::{ChildSet, ChildSpec, RootSupervisor, RootSupervisorExit};
@@ -362,6 +363,14 @@ async fn start_actors<T>(
     };
     let (secrets_child, secrets) = specs.actor_spec(secrets::NAME, move || secrets_actor.clone());
 
+    let tracker = RequestTracker::default();
+    let records_actor = request_records::RequestRecordsActor {
+        store: Arc::clone(&store),
+        tracker: tracker.clone(),
+    };
+    let (records_child, request_records) =
+        specs.actor_spec(request_records::NAME, move || records_actor.clone());
+
     let routing = Reloadable::default();
     let router_actor = InferenceRouterActor::new(
         gate_chain.clone(),
@@ -372,6 +381,7 @@ async fn start_actors<T>(
     )
     .with_first_backend_queue(edge_load)
     .with_secrets(secrets.clone())
+    .with_tracker(tracker)
     .with_store_and_accounts(&store, &accounts);
     let (router_child, inference) =
         specs.actor_spec(inference_router::NAME, move || router_actor.clone());
@@ -463,6 +473,7 @@ async fn start_actors<T>(
             pattern_memory: pattern_memory.clone(),
             edge: edge.clone(),
             secrets: secrets.clone(),
+            request_records: request_records.clone(),
             envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
         });
     if let Some(actor) = &cluster_actor {
@@ -548,6 +559,7 @@ async fn start_actors<T>(
         models,
         preferences,
         secrets,
+        request_records,
         agents,
         pattern_memory,
         events: events.clone(),
@@ -559,6 +571,7 @@ async fn start_actors<T>(
     children.extend([
         ledger_child,
         secrets_child,
+        records_child,
         inference_child,
         gossip_child,
         consensus_child,

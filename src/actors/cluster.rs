@@ -26,6 +26,7 @@ use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
+use crate::messages::request_records::RequestRecordsMsg;
 use crate::messages::secrets::SecretsMsg;
 
 mod archive;
@@ -79,6 +80,8 @@ pub struct ClusterActor {
     pub edge: Addr<BackendMsg>,
     /// Secrets actor, which has to forget a removed account.
     pub secrets: Addr<SecretsMsg>,
+    /// Actor that has the records of a removed account's requests.
+    pub request_records: Addr<RequestRecordsMsg>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
     pub envelope_age_ms_max: Option<i64>,
 }

@@ -14,6 +14,7 @@ mod output;
 mod peer;
 mod plan;
 mod pool;
+mod record;
 mod setup;
 
 use std::mem::take;
@@ -34,6 +35,7 @@ use bizra_domain::ledger::{
     LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters, member_account_name,
 };
 use bizra_domain::rate::ClientIdentity;
+use bizra_domain::request_record::Phase;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
 use bizra_p2p::link::PeerRoutingEntry;
@@ -66,6 +68,7 @@ use crate::messages::gate_chain::{GateBatchResult, GateChainMsg};
 use crate::messages::inference_router::{
     AdmittedChoice, GenerationProgress, InferenceMsg, SignedAnswer, TierRecommendation,
 };
+use crate::messages::request_records::{RequestTracker, TrackedRequest};
 use crate::messages::secrets::SecretsMsg;
 use crate::metrics::{GateMeter, InferenceMeter, Metrics};
 use crate::reloadable::Reloadable;
@@ -238,6 +241,7 @@ pub struct InferenceRouterActor {
     /// Without it, requests that need redaction are not sent to external backends.
     secrets: Option<Addr<SecretsMsg>>,
     conversation_models: Arc<ConversationModels>,
+    tracker: RequestTracker,
 }
 
 /// State of the router actor, shared by its requests and rebuilt on a restart or a reload.
@@ -268,12 +272,20 @@ struct GenerationJob {
     request: Box<InferenceRequest>,
     envelope_id: Option<EnvelopeId>,
     events: GenerationEndEventGuard,
+    tracked: TrackedRequest,
     hold: Option<Arc<TokenBudgetHold>>,
     planned: Option<PlannedRequest>,
     history: BackendAttemptHistory,
     generated: Option<(Tier, GenerationResult)>,
     charge: Option<Box<PendingUsageCharge>>,
     approved: Option<GateApprovedAnswer>,
+}
+
+impl GenerationJob {
+    /// Ends the job. That settles its budget and ends its record, before the caller can send another request or ask for it.
+    fn into_id_and_events(self) -> (String, GenerationEndEventGuard) {
+        (self.request_id, self.events)
+    }
 }
 
 /// Request that passed the input gates, with its route plan.
@@ -317,6 +329,7 @@ impl InferenceRouterActor {
             first_backend_load: None,
             secrets: None,
             conversation_models: Arc::default(),
+            tracker: RequestTracker::default(),
         }
     }
 
@@ -324,6 +337,12 @@ impl InferenceRouterActor {
     #[must_use]
     pub fn with_first_backend_queue(self, load: QueueLoad) -> Self {
         Self { first_backend_load: Some(load), ..self }
+    }
+
+    /// Has `tracker` record each request.
+    #[must_use]
+    pub fn with_tracker(self, tracker: RequestTracker) -> Self {
+        Self { tracker, ..self }
     }
 
     /// Has requests to external backends redacted by `secrets`.
@@ -384,7 +403,7 @@ impl Actor for InferenceRouterActor {
             InferenceMsg::Generate {
                 request_id,
                 client,
-                request,
+                mut request,
                 progress,
                 envelope_id,
                 mut reply,
@@ -392,12 +411,13 @@ impl Actor for InferenceRouterActor {
             | InferenceMsg::GenerateChoice {
                 request_id,
                 client,
-                request,
+                mut request,
                 progress,
                 choice: AdmittedChoice { envelope_id, .. },
                 mut reply,
             } => {
                 let (deadline, events) = (context.deadline(), self.events.clone());
+                let tracker = self.tracker.clone();
                 let job_slot =
                     context.request_state_kept_across_restarts::<Mutex<Option<GenerationJob>>>();
                 context.spawn(async move {
@@ -407,6 +427,7 @@ impl Actor for InferenceRouterActor {
                     }
                     let job = job_slot.get_or_insert_with(|| GenerationJob {
                         router: Arc::clone(&router),
+                        tracked: router.track(&tracker, &request_id, client, &mut request),
                         events: GenerationEndEventGuard::publish_start(
                             events,
                             Some(router.meter.clone()),
@@ -427,18 +448,23 @@ impl Actor for InferenceRouterActor {
                         job.router = router;
                     }
                     let router = Arc::clone(&job.router);
+                    let running = Arc::clone(&job.tracked.running);
                     let work = Box::pin(router.generate(job, progress, deadline));
+                    let work = record::run_until_cancelled(&running, work);
                     let work = router.accounts.run_until_revoked(client, work);
                     let work = tokio::time::timeout_at(deadline.instant(), work);
                     let outcome = run_unless_cancelled(&mut reply, work).await;
-                    // Drops the token hold, which settles the budget before the caller can send another request.
-                    let finished_job = job_slot.take().map(|job| (job.request_id, job.events));
-                    let (Some((request_id, events)), Some(outcome)) = (finished_job, outcome)
-                    else {
-                        return;
-                    };
-                    let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
+                    let outcome = outcome.map(|it| it.unwrap_or(Err(InferenceError::Timeout)));
+                    let Some(mut job) = job_slot.take() else { return };
+                    job.record_outcome(outcome.as_ref());
+                    let (request_id, events) = job.into_id_and_events();
+                    let Some(mut outcome) = outcome else { return };
                     events.publish_outcome(&outcome);
+                    if let Ok(answer) = &mut outcome {
+                        answer.load_time = Duration::from_secs_f64(
+                            running.with_record(|it| it.times.loading_ms) / 1e3,
+                        );
+                    }
                     let redact = |error| {
                         redact_error_for_client(error, &request_id, client, &router.accounts)
                     };
@@ -524,6 +550,7 @@ impl RouterService {
         let cache = self.analysis_cache.for_account(job.request.cache_salt.as_deref());
         let analysis = cache.analyze_request(&job.request);
         job.request.estimated_prompt_tokens = Some(analysis.prompt_tokens);
+        job.tracked.running.with_record(|it| it.prompt_tokens = analysis.prompt_tokens);
         let hold = match job.hold.clone() {
             Some(hold) => hold,
             None => job
@@ -705,7 +732,9 @@ impl RouterService {
             slot => {
                 let answer =
                     self.run_route(planned, request, hold, history, progress.clone(), deadline);
-                slot.insert(answer.await?)
+                let answer = answer.await?;
+                request.observer.enter(Phase::Node);
+                slot.insert(answer)
             }
         };
         let (tier, is_degraded) =
@@ -868,6 +897,7 @@ impl RouterService {
             attempts: take(&mut history.attempts),
             fallbacks: planned.route.fallbacks(),
             queue_time: history.queue_time,
+            load_time: Duration::ZERO,
             omitted_images: history.omitted_images,
             generated: job.generated.take().ok_or(InferenceError::Cancelled)?.1,
             elapsed: planned.started_at.elapsed(),

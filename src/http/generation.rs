@@ -17,7 +17,7 @@ use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_protocol::answer::Event;
 use futures_util::future::try_join_all;
-use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use hyper::http::request::Parts;
 use serde::Serialize;
 
@@ -178,6 +178,8 @@ pub(super) struct GenerationRequestContext {
     /// Conversation id that the client sent in a header such as `x-session-id`.
     session_id: Option<String>,
     caller_key: Option<CallerKey>,
+    /// First product of the `User-Agent` header.
+    client_program: Option<String>,
 }
 
 impl FromRequestParts<AppState> for GenerationRequestContext {
@@ -203,6 +205,11 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
             timeout,
             never_external: external.is_some(),
             caller_key: app.auth.caller_key(&parts.headers),
+            client_program: parts
+                .headers
+                .get(USER_AGENT)
+                .and_then(|it| it.to_str().ok()?.split(' ').next())
+                .map(|it| format!("{it:.64}")),
             session_id: SESSION_HEADERS
                 .iter()
                 .find_map(|name| parts.headers.get(*name)?.to_str().ok())
@@ -240,6 +247,7 @@ impl GenerationRequestContext {
         let result = async {
             let mut request = Box::new(raw.validate(&self.app.limits.get().prompts)?);
             request.caller_key.clone_from(&self.caller_key);
+            request.client_program.clone_from(&self.client_program);
             let (deadline, request_id) = (
                 self.timeout.shorten_deadline(self.deadline, false),
                 self.request_id.as_str().to_owned(),
@@ -370,6 +378,7 @@ impl GenerationRequestContext {
         self.deadline = self.timeout.shorten_deadline(self.deadline, is_stream);
         (request.backend, request.session_id) = (backend, self.session_id.clone());
         request.caller_key = self.caller_key.take();
+        request.client_program = self.client_program.take();
         let request_changes = AppliedRequestChanges {
             substitutions,
             ..self.augment_prompt(&mut request, wants_memory, preference_subject).await?

@@ -642,7 +642,7 @@ impl OllamaEncoder {
         finished: AnswerWithRequestChanges,
         was_text_streamed: bool,
     ) -> Value {
-        let total = finished.answer.elapsed;
+        let (total, load_time) = (finished.answer.elapsed, finished.answer.load_time);
         let generated = &finished.answer.generated;
         let (ttft, generation_time) = (generated.time_to_first_token, generated.duration);
         let nanos = |time: std::time::Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
@@ -660,7 +660,7 @@ impl OllamaEncoder {
             "done": true,
             "done_reason": if completion.finish_reason == "length" { "length" } else { "stop" },
             "total_duration": nanos(total),
-            "load_duration": 0,
+            "load_duration": nanos(load_time),
             "prompt_eval_count": completion.prompt_tokens,
             "prompt_eval_duration": prefill_ns,
             "eval_count": completion.completion_tokens,

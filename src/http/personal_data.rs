@@ -22,6 +22,7 @@ use bizra_domain::pattern::document::DocumentSummary;
 use bizra_domain::personal_data::RemovedAccount;
 use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_domain::rate::ClientIdentity;
+use bizra_domain::request_record::RequestRecord;
 use bizra_os::clock;
 use bizra_proof::bundle::ProofBundle;
 use bizra_proof::envelope::log::EnvelopesToErase;
@@ -38,12 +39,14 @@ use crate::http::envelope_search::{CURSOR_MAX, run_search};
 use crate::http::error::ApiError;
 use crate::http::ledger::managed_account;
 use crate::http::preferences::load_preferences;
+use crate::http::request_records::{PAGE_MAX, store_error};
 use crate::http::router::{
     AccessClass, CALLER, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group,
 };
 use crate::messages::addr::Deadline;
 use crate::messages::ledger::UsageLedgerError;
 use crate::messages::personal_data::{cached_conversations_of, wait_for_running_requests};
+use crate::messages::request_records::RecordScope;
 
 /// Version of the export format. Adding a field or a record type does not change it.
 const EXPORT_VERSION: u32 = 1;
@@ -113,6 +116,7 @@ async fn export_account(
     let account = managed_account(&app, client, &name)?;
     let pending = vec![
         ExportStep::End,
+        ExportStep::ListRequests { before: None },
         ExportStep::ListEnvelopes { before: CURSOR_MAX },
         ExportStep::ListDocuments,
         ExportStep::ListConversations,
@@ -153,6 +157,7 @@ enum ExportRecord {
     Conversation { id: String, updated_ms: i64, content: ConversationContent },
     Document { name: String, added_ms: i64, text: String },
     Envelope { bundle: Box<ProofBundle>, salt: Option<Salt> },
+    Request(Box<RequestRecord>),
     End { records: u64 },
 }
 
@@ -167,6 +172,8 @@ enum ExportStep {
     Document(DocumentSummary),
     ListEnvelopes { before: u64 },
     Envelope { id: String },
+    ListRequests { before: Option<u64> },
+    Request(Box<RequestRecord>),
     End,
 }
 
@@ -263,6 +270,19 @@ impl Export {
                 let bundle = Box::new(with_inclusion_proof(app, deadline, id, bundle).await?);
                 Some(ExportRecord::Envelope { bundle, salt })
             }
+            ExportStep::ListRequests { before } => {
+                let scope = RecordScope::Account(owner);
+                let page =
+                    handles.request_records.list(deadline, scope, Box::default(), before, PAGE_MAX);
+                let page = page.await?.map_err(store_error)?;
+                self.pending
+                    .extend(page.next.map(|it| ExportStep::ListRequests { before: Some(it) }));
+                self.pending.extend(
+                    page.ended.into_iter().rev().map(|it| ExportStep::Request(Box::new(it))),
+                );
+                None
+            }
+            ExportStep::Request(record) => Some(ExportRecord::Request(record)),
             ExportStep::End => {
                 // A removal during the export has made it skip data, so it must not look complete.
                 managed_account(app, self.client, &self.account.name)?;
@@ -347,6 +367,7 @@ async fn erase_account_data(
         had_data |= handles.preferences.forget(deadline, subject, all).await?? > 0;
     }
     handles.secrets.erase_account(deadline, account.clone()).await??;
+    handles.request_records.erase_account(deadline, account.clone()).await?.map_err(store_error)?;
     let response = if let Some(cluster) = &handles.cluster {
         cluster.erase_account(deadline, removed).await??
     } else {

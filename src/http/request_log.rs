@@ -326,6 +326,7 @@ mod tests {
                 models: unbound_addr(&metrics),
                 preferences: unbound_addr(&metrics),
                 secrets: unbound_addr(&metrics),
+                request_records: unbound_addr(&metrics),
                 agents: unbound_addr(&metrics),
                 pattern_memory: unbound_addr(&metrics),
                 events: EventBus::new(metrics.dropped_events_counter()),

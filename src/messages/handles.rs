@@ -19,6 +19,7 @@ use crate::messages::ledger::LedgerMsg;
 use crate::messages::models::ModelsMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
 use crate::messages::preferences::PreferencesMsg;
+use crate::messages::request_records::RequestRecordsMsg;
 use crate::messages::secrets::SecretsMsg;
 use crate::messages::store::StoreMsg;
 use crate::messages::supervisor::SupervisorMsg;
@@ -62,6 +63,8 @@ pub struct ActorHandles {
     pub preferences: Addr<PreferencesMsg>,
     /// Keeps each account's secrets from external backends.
     pub secrets: Addr<SecretsMsg>,
+    /// The records of inference requests.
+    pub request_records: Addr<RequestRecordsMsg>,
     /// Detects anomalies and raises alerts.
     pub hunter: Addr<HunterMsg>,
     /// Runs agents and tools.

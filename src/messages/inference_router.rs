@@ -44,6 +44,8 @@ pub struct SignedAnswer {
     pub fallbacks: Vec<ModelFallback>,
     /// Time spent queued for backends at capacity.
     pub queue_time: Duration,
+    /// The part of that time in which the node's own engine loaded the model.
+    pub load_time: Duration,
     /// Number of images in the chat history replaced by text notes, because no eligible model supports vision.
     pub omitted_images: usize,
     /// Output of the backend.

@@ -148,9 +148,10 @@ impl InferenceMeter {
         let ttft_seconds = stats.time_to_first_token.as_secs_f64();
         self.0.first_token_seconds.get_or_create(&label).observe(ttft_seconds);
         let seconds = stats.duration.as_secs_f64();
-        if seconds > 0.0 && stats.output_tokens > 0 {
-            #[expect(clippy::cast_precision_loss, reason = "token counts are far below 2^53")]
-            let rate = stats.output_tokens as f64 / seconds;
+        let decoding = stats.duration.saturating_sub(stats.time_to_first_token);
+        if let Some(rate) =
+            bizra_domain::inference::tokens_per_second(stats.output_tokens as usize, decoding)
+        {
             self.0.tokens_per_second.get_or_create(&label).observe(rate);
         }
         if seconds > ttft_seconds && stats.output_tokens > 1 {

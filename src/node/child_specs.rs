@@ -9,7 +9,8 @@ use bizra_domain::restart::{
 use crate::actor::Actor;
 use crate::actors::{
     agents, audit, backend, cluster, config, consensus, envelope, gate_chain, gossip, http, hunter,
-    identity, inference_router, ledger, models, pattern_memory, preferences, secrets, store,
+    identity, inference_router, ledger, models, pattern_memory, preferences, request_records,
+    secrets, store,
 };
 use crate::messages::addr::Addr;
 use crate::messages::event::EventBus;
@@ -30,6 +31,7 @@ const ACTOR_NAMES: &[&str] = &[
     cluster::NAME,
     ledger::NAME,
     secrets::NAME,
+    request_records::NAME,
     INFERENCE,
     backend::edge::NAME,
     inference_router::NAME,

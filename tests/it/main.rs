@@ -51,6 +51,7 @@ mod python;
 mod real_model;
 mod redaction;
 mod replay;
+mod request_records;
 mod restarts;
 mod router;
 mod schedules;

@@ -41,6 +41,7 @@ pub mod parameters;
 pub mod patterns;
 pub mod preferences;
 pub mod replicas;
+pub mod requests;
 pub mod schema;
 pub mod secrets;
 pub mod status;

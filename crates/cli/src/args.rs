@@ -25,6 +25,7 @@ use crate::models::{ModelsArgs, PullArgs};
 use crate::patterns::PatternsCommand;
 use crate::preferences::PreferencesCommand;
 use crate::providers::ProvidersCommand;
+use crate::requests::RequestsArgs;
 use crate::run::RunArgs;
 use crate::secrets::SecretsCommand;
 
@@ -175,6 +176,8 @@ pub(super) enum Command {
     Health,
     /// List anomaly alerts about the node and its clients, with suggested remedies
     Findings(FindingsArgs),
+    /// List running and past requests, explain why one was slow or failed, or cancel one
+    Requests(RequestsArgs),
     /// Print the events around the node's last failure, likely causes first
     Why,
     /// Print the supervision tree, or inject a fault into an actor

@@ -28,7 +28,7 @@ use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
     accounts, agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation,
     findings, generate, identity, launch, ledger, manual, models, patterns, preferences, providers,
-    replay, run as conversation, secrets, serve, show, sign_in, tlog, token, top,
+    replay, requests, run as conversation, secrets, serve, show, sign_in, tlog, token, top,
 };
 
 /// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
@@ -136,6 +136,7 @@ async fn dispatch(
         Command::Health => run_health(&target.client()?, output).await,
         Command::Actors(args) => run_actors(args, &target.client()?, output).await,
         Command::Findings(args) => findings::run(args, &target.client()?, output).await,
+        Command::Requests(args) => requests::run(args, &target.client()?, output).await,
         Command::Why => findings::print_failure_timeline(&target.client()?, output).await,
         Command::Top => top::run_dashboard(target, output).await,
         Command::Generate(args) => generate::run(args, &target.client()?, output).await,

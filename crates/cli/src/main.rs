@@ -30,6 +30,7 @@ mod patterns;
 mod preferences;
 mod providers;
 mod replay;
+mod requests;
 mod run;
 mod secrets;
 mod serve;

@@ -324,6 +324,12 @@ pub struct InferenceRequest {
     /// Conversation id chosen by the client. The signed envelopes of answers with the same id are linked to each other.
     #[serde(skip)]
     pub session_id: Option<String>,
+    /// Name and version of the client program, for the request's record.
+    #[serde(skip)]
+    pub client_program: Option<String>,
+    /// Receiver of the request's phases and attempts. Set by the router.
+    #[serde(skip)]
+    pub observer: crate::request_record::Observer,
     /// Passages retrieved from stored documents and patterns (RAG) and inserted into the messages. The answer's signed
     /// envelope lists their hashes.
     #[serde(skip)]
@@ -534,13 +540,19 @@ impl GenerationResult {
         }
     }
 
-    /// Generated tokens per second since the request's arrival at the backend; `None` if no time was measured.
+    /// Speed after the first token; see [`tokens_per_second`].
     pub fn tokens_per_second(&self) -> Option<f64> {
-        let seconds = self.duration.as_secs_f64();
-        #[expect(clippy::cast_precision_loss, reason = "token counts are far below 2^53")]
-        let tokens = self.completion_tokens as f64;
-        (seconds > 0.0).then(|| tokens / seconds)
+        tokens_per_second(
+            self.completion_tokens,
+            self.duration.saturating_sub(self.time_to_first_token),
+        )
     }
+}
+
+/// Returns the speed of an answer of `tokens` tokens whose first and last were `decoding` apart; `None` if it has only one,
+/// or no time was measured. The wait for the first token is prefill, and says nothing about this speed.
+pub fn tokens_per_second(tokens: usize, decoding: Duration) -> Option<f64> {
+    (tokens > 1 && !decoding.is_zero()).then(|| (tokens - 1) as f64 / decoding.as_secs_f64())
 }
 
 /// Minimum interval between signals that generation is still progressing, for tokens that are not streamed to the

@@ -41,6 +41,7 @@ pub mod personal_data;
 pub mod preference;
 pub mod rate;
 pub mod replica;
+pub mod request_record;
 pub mod restart;
 pub mod secrets;
 pub mod sse;

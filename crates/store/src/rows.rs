@@ -1,6 +1,6 @@
 //! Generic key-value tables: string keys and JSON values.
 
-use redb::{TableDefinition, WriteTransaction};
+use redb::{ReadableTableMetadata, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -30,6 +30,8 @@ pub enum KeyValueTable {
     Servers,
     /// Fingerprints of each account's secrets. Excluded from backups, like the key that they were made with.
     Secrets,
+    /// Records of inference requests, oldest first.
+    Requests,
 }
 
 impl KeyValueTable {
@@ -43,6 +45,7 @@ impl KeyValueTable {
         Self::Findings,
         Self::Servers,
         Self::Secrets,
+        Self::Requests,
     ];
 
     pub(super) fn redb_definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
@@ -56,6 +59,7 @@ impl KeyValueTable {
             Self::Findings => "findings",
             Self::Servers => "servers",
             Self::Secrets => "secrets",
+            Self::Requests => "requests",
         })
     }
 }
@@ -69,6 +73,8 @@ enum KeyValueChange {
     Put(Vec<u8>),
     Remove,
     RemovePrefix,
+    RemoveContaining,
+    Trim { rows_max: u64 },
 }
 
 impl KeyValueWriteBatch {
@@ -91,6 +97,16 @@ impl KeyValueWriteBatch {
         self.0.push((table, prefix.into(), KeyValueChange::RemovePrefix));
     }
 
+    /// Removes every row whose key contains `part`. Reads the whole table.
+    pub fn remove_containing(&mut self, table: KeyValueTable, part: impl Into<String>) {
+        self.0.push((table, part.into(), KeyValueChange::RemoveContaining));
+    }
+
+    /// Removes the rows whose keys sort before `first_key`, and then the first ones until at most `rows_max` are left.
+    pub fn trim(&mut self, table: KeyValueTable, first_key: impl Into<String>, rows_max: u64) {
+        self.0.push((table, first_key.into(), KeyValueChange::Trim { rows_max }));
+    }
+
     pub(super) fn size_bytes(&self) -> usize {
         let change_size = |change: &KeyValueChange| {
             if let KeyValueChange::Put(json) = change { json.len() } else { 0 }
@@ -105,6 +121,15 @@ impl KeyValueWriteBatch {
                 match change {
                     KeyValueChange::Put(json) => drop(table.insert(key.as_str(), json.as_slice())?),
                     KeyValueChange::Remove => drop(table.remove(key.as_str())?),
+                    KeyValueChange::RemoveContaining => {
+                        table.retain(|it, _| !it.contains(key.as_str()))?
+                    }
+                    KeyValueChange::Trim { rows_max } => {
+                        table.retain_in(..key.as_str(), |_, _| false)?;
+                        while table.len()? > *rows_max {
+                            table.pop_first()?;
+                        }
+                    }
                     KeyValueChange::RemovePrefix => table
                         .retain_in(key.as_str()..prefix_upper_bound(key).as_str(), |_, _| false)?,
                 }
@@ -178,6 +203,31 @@ impl Store {
                 return Ok(None);
             };
             table.get(key)?.map(|json| parse_json_row(key, json.value())).transpose()
+        })
+    }
+
+    /// Calls `visit` with the key and the JSON of each row before `end_key`, last first, until it returns `false`. Blocking.
+    ///
+    /// # Errors
+    /// If the database cannot be read.
+    pub fn visit_rows_backwards(
+        &self,
+        table: KeyValueTable,
+        end_key: &str,
+        visit: &mut dyn FnMut(&str, &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(table.redb_definition()))?
+            else {
+                return Ok(());
+            };
+            for row in table.range(..end_key)?.rev() {
+                let (key, json) = row?;
+                if !visit(key.value(), json.value()) {
+                    break;
+                }
+            }
+            Ok(())
         })
     }
 

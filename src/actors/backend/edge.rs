@@ -25,6 +25,7 @@ use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelInfo, ModelMemoryFootprint,
     Tier, TimeoutStage,
 };
+use bizra_domain::request_record::{Observer, Phase};
 use bizra_engine::demo::DEMO_NOTE;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::inspect::ModelHeaderInfo;
@@ -247,7 +248,7 @@ impl ModelCache {
             || BackendError::Timeout { backend: NAME.to_owned(), stage: TimeoutStage::Total };
         let mut last_model: Option<LoadedModel> = None;
         loop {
-            let acquired = self.acquire(lease, scanned, request.load.keep_alive);
+            let acquired = self.acquire(lease, scanned, request.load.keep_alive, &request.observer);
             let model = match timeout_at(deadline.instant(), acquired).await {
                 Ok(model) => model?,
                 // The next step sees the deadline too, and returns the text so far.
@@ -273,6 +274,7 @@ impl ModelCache {
                         let prepared =
                             Arc::clone(process).prepare(&next_request, arrived_at).await?;
                         let start = lease.ticket.wait_for_slot(&engine, &prepared).await?;
+                        request.observer.enter(Phase::Prefill);
                         reporter.report_start(&scanned.name, request).await;
                         lease.ticket.run(&engine, prepared, start).await
                     };
@@ -343,6 +345,11 @@ impl ModelCache {
                 let reason = format!("the engine of {} exited: {exit_reason}", scanned.name);
                 return Err(BackendError::Unavailable(reason));
             }
+            request.record_attempt(
+                NAME,
+                "crashed",
+                Some(&format_args!("the engine exited: {exit_reason}")),
+            );
             partial.discard_generated_text();
         }
     }
@@ -355,7 +362,7 @@ impl ModelCache {
         let mut scanned = self.find_model_or_default(Some(model)).await?;
         scanned.purpose = self.select_engine(&scanned, None).await;
         let lease = self.lease(&scanned, None)?;
-        let engine = self.acquire(&lease, &scanned, None).await?.engine;
+        let engine = self.acquire(&lease, &scanned, None, &Observer::default()).await?.engine;
         engine.process.run_tokenizer(request).await.map_err(|error| {
             as_client_error(&error).unwrap_or_else(|| BackendError::Unavailable(error.to_string()))
         })

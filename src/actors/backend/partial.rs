@@ -14,6 +14,7 @@ use bizra_domain::inference::continuation::{
 use bizra_domain::inference::{
     AnswerChunk, FinishReason, InferenceRequest, PROGRESS_INTERVAL, estimate,
 };
+use bizra_domain::request_record::Phase;
 use tokio::sync::mpsc;
 use tokio::time::{sleep_until, timeout_at};
 
@@ -216,6 +217,7 @@ impl<'r> PartialAnswer<'r> {
         self.send_model_info_chunk().await?;
         let (mut last_text, mut repeats, mut last_progress_at) =
             (String::new(), 0, None::<Instant>);
+        let mut is_decoding = false;
         let mut expiry = pin!(sleep_until(deadline.instant()));
         loop {
             let event = tokio::select! {
@@ -227,8 +229,18 @@ impl<'r> PartialAnswer<'r> {
                 Ok(event) => event,
                 Err(error) => return self.finish_truncated_or_fail(error, repeats).await,
             };
-            if let GenerationEvent::Text(text) | GenerationEvent::Reasoning(text) = &event {
+            let is_token = matches!(
+                event,
+                GenerationEvent::Text(_)
+                    | GenerationEvent::Reasoning(_)
+                    | GenerationEvent::ToolCallToken
+                    | GenerationEvent::WithheldToken
+            );
+            if is_token && !replace(&mut is_decoding, true) {
                 self.time_to_first_token.get_or_insert_with(|| self.started_at.elapsed());
+                self.request.observer.enter(Phase::Decoding);
+            }
+            if let GenerationEvent::Text(text) | GenerationEvent::Reasoning(text) = &event {
                 repeats = if text.trim() == last_text { repeats + 1 } else { 1 };
                 text.trim().clone_into(&mut last_text);
             }

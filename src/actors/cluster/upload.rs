@@ -242,6 +242,8 @@ async fn delete_account_data(
         .erase_account(deadline, removed.account.clone())
         .await?
         .map_err(ClusterError::new)?;
+    let records = actor.request_records.erase_account(deadline, removed.account.clone());
+    records.await?.map_err(ClusterError::new)?;
     let Some(storage_id) = &removed.storage_id else { return Ok(()) };
     let result = actor.pattern_memory.forget_all_documents(deadline, storage_id.clone()).await?;
     result.map_err(ClusterError::new)?;

@@ -18,6 +18,7 @@ use bizra_domain::inference::{
     InferenceError, InferenceRequest, Tier, TimeoutStage, estimate,
 };
 use bizra_domain::ledger::{UsageCounters, client_storage_id};
+use bizra_domain::request_record::{Observer, Phase};
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
 use bizra_proof::answer::EgressRecord;
@@ -102,7 +103,7 @@ pub(super) struct BackendAttemptHistory {
     /// Start of the call that produced the first chunk, and the time to that chunk.
     first_chunk: Option<(Instant, Duration)>,
     /// Estimated number of tokens in the chunks so far.
-    output_tokens: usize,
+    pub(super) output_tokens: usize,
     /// The `max_tokens` that the last backend got because a budget in money is nearly spent.
     pub(super) affordable_tokens: Option<usize>,
     /// Index of the backend that gets the caller's own API key. No other gets it, since it is meant for one provider.
@@ -490,6 +491,7 @@ impl<'r> FailoverRunner<'r> {
     }
 
     async fn backoff(&self, delay: Duration) -> Result<(), InferenceError> {
+        self.request.observer.enter(Phase::Queued);
         tokio::select! {
             () = wait_until_disconnected(self.progress.as_ref()) => Err(InferenceError::Cancelled),
             () = tokio::time::sleep(delay) => Ok(()),
@@ -518,6 +520,7 @@ impl<'r> FailoverRunner<'r> {
                 let _ = progress.try_send(GenerationProgress::Queued(position));
             }
         };
+        self.request.observer.enter(Phase::Queued);
         // Before the permit, so that a request that waits for money holds no slot.
         let mut bill = None;
         if let Some(server) = self.provider(backend_index).filter(|it| !it.catalog.forwards_key) {
@@ -529,6 +532,7 @@ impl<'r> FailoverRunner<'r> {
             match reserved {
                 Ok(reserved) => bill = Some(Box::new(reserved)),
                 Err(error) => {
+                    self.request.record_attempt(pool.name(backend_index), "denied", Some(&error));
                     self.budget_error = Some(error);
                     return Ok(None);
                 }
@@ -619,6 +623,11 @@ impl<'r> FailoverRunner<'r> {
             }
             let outcome_label = outcome.as_ref().map_or_else(BackendError::label, |_| "ok");
             self.log_attempt(backend_index, outcome_label, started_at.elapsed());
+            request.record_attempt(
+                backend.addr.name(),
+                outcome_label,
+                outcome.as_ref().err().map(|it| it as _),
+            );
             trace::record_attempt(&span, outcome_label, outcome.as_ref().ok());
             stalls = if self.history.transcript.sent_prefix().tokens > sent_tokens {
                 0
@@ -689,6 +698,7 @@ impl<'r> FailoverRunner<'r> {
         } = *self;
         let (started_at, backend, is_continued) =
             (Instant::now(), &pool.backends()[backend_index], history.has_streamed());
+        request.observer.enter(Phase::Node);
         let mut next_request = Box::new(history.transcript.continuation_request(request));
         next_request.original.take_if(|_| !router.forwards(backend, request));
         let takes_key = pool.server_rules(backend).is_some_and(|it| it.catalog.forwards_key);
@@ -733,6 +743,7 @@ impl<'r> FailoverRunner<'r> {
         if let Some(bill) = &mut bill {
             bill.begin_call(&mut next_request);
         }
+        request.observer.enter(if has_own_queue { Phase::Queued } else { Phase::Prefill });
         let (queue, queue_status) =
             has_own_queue.then(|| watch::channel(QueueStatus::Queued(0))).unzip();
         let generate = |sender| {
@@ -810,7 +821,7 @@ impl<'r> FailoverRunner<'r> {
             // The caller of this function detects a client disconnect.
             while let Some(chunk) = chunks.recv().await
                 && let Some(progress) = progress
-                && let Ok(mut send_permit) = progress.reserve().await
+                && let Ok(mut send_permit) = reserve_chunk(progress, &request.observer).await
             {
                 let ends_text = match &chunk {
                     AnswerChunk::Reasoning(_) => true,
@@ -863,9 +874,11 @@ impl<'r> FailoverRunner<'r> {
                         hold.record_output_sent(usage(history, input_tokens));
                     }
                     AnswerChunk::Text(text) | AnswerChunk::Reasoning(text) => {
-                        history
-                            .first_chunk
-                            .get_or_insert_with(|| (started_at, started_at.elapsed()));
+                        history.first_chunk.get_or_insert_with(|| {
+                            // A member does not report its phases.
+                            request.observer.enter(Phase::Decoding);
+                            (started_at, started_at.elapsed())
+                        });
                         history.output_tokens = (history.output_tokens
                             + estimate::estimate_answer_tokens(text, 1))
                         .min(request.max_tokens);
@@ -987,6 +1000,7 @@ impl<'r> FailoverRunner<'r> {
             AdmissionRejection::Shed(_) => ("busy", "too busy to answer before the deadline"),
             AdmissionRejection::TimedOut => ("timeout", "timed out in the queue"),
         };
+        self.request.record_attempt(name, outcome_label, Some(&reason));
         self.failures.push((self.tier(backend_index), format!("{name}: {reason}")));
         if let AdmissionRejection::Shed(wait) = rejection {
             self.keep_shortest_retry_after(wait.unwrap_or(BUSY_RETRY_AFTER));
@@ -1130,6 +1144,20 @@ impl<'r> FailoverRunner<'r> {
         }
         InferenceError::Unavailable(messages.join("; "))
     }
+}
+
+/// Waits until the caller has room for a chunk, and records that wait as the client's.
+async fn reserve_chunk<'p>(
+    progress: &'p mpsc::Sender<GenerationProgress>,
+    observer: &Observer,
+) -> Result<mpsc::Permit<'p, GenerationProgress>, mpsc::error::SendError<()>> {
+    if progress.capacity() > 0 {
+        return progress.reserve().await;
+    }
+    observer.enter(Phase::SlowClient);
+    let permit = progress.reserve().await?;
+    observer.enter(Phase::Decoding);
+    Ok(permit)
 }
 
 /// Returns the indices of the backends that `steps` try.

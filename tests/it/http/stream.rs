@@ -213,6 +213,7 @@ fn answer(request_id: String) -> SignedAnswer {
         attempts: vec![],
         fallbacks: vec![],
         queue_time: Duration::ZERO,
+        load_time: Duration::ZERO,
         generated: GenerationResult {
             text: "one \u{6f22}\n\ndata: three".into(),
             model: "scripted".into(),

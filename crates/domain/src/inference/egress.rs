@@ -176,13 +176,18 @@ fn skip_directory(text: &str) -> Option<&str> {
 impl InferenceRequest {
     /// Whether `value` occurs in any message, reasoning or tool call of the request.
     pub fn any_message_contains(&self, value: &str) -> bool {
+        self.texts().any(|text| text.contains(value))
+    }
+
+    /// Iterates over the messages, reasoning, tool calls and unknown fields of the request.
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
         let texts = self.messages().flat_map(|it| {
             [it.text, it.reasoning]
                 .into_iter()
                 .chain(it.tool_calls.iter().map(|call| &*call.arguments))
         });
         let unread = self.original.iter().flat_map(|it| it.unread_texts()).map(String::as_str);
-        texts.chain(self.task.suffix()).chain(unread).any(|text| text.contains(value))
+        texts.chain(self.task.suffix()).chain(unread)
     }
 
     /// Whether `word` is in the result of a tool, such as a file that the model has read, and not as part of a longer one.

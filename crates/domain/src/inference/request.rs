@@ -415,6 +415,8 @@ impl RawInferenceRequest {
             flow: None,
             salt: None,
             session_id: None,
+            client_program: None,
+            observer: Default::default(),
             source_texts: Vec::new(),
             is_streamed: false,
             backend: None,

@@ -19,6 +19,7 @@ use bizra_domain::inference::memory::AGENT_CONTEXT_MIN;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{BackendError, InferenceRequest, KeepAlive, estimate};
+use bizra_domain::request_record::{Observer, Phase};
 use bizra_engine::demo::{DEMO_MODEL_NAME, DEMO_NOTE};
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::ModelSource;
@@ -461,7 +462,9 @@ impl ModelCache {
             return Ok(());
         }
         model.purpose = self.select_engine(&model, None).await;
-        self.acquire(&self.lease(&model, None)?, &model, keep_alive).await.map(drop)
+        self.acquire(&self.lease(&model, None)?, &model, keep_alive, &Observer::default())
+            .await
+            .map(drop)
     }
 
     /// Sets the keep-alive (idle time before unloading) of a model, and returns the scheduler's ids for it.
@@ -642,16 +645,24 @@ impl ModelCache {
         lease: &ModelLease,
         model: &ScannedModel,
         keep_alive: Option<KeepAlive>,
+        observer: &Observer,
     ) -> Result<LoadedModel, BackendError> {
+        observer.enter(Phase::Queued);
         let busy = |_| BackendError::Busy { backend: NAME.to_owned() };
         lease.ticket.wait_for_memory().await.map_err(busy)?;
         let mut load = self.start_load_if_needed(&lease.guard.key, model)?;
         if let Some(keep_alive) = keep_alive {
             self.set_keep_alive(model, keep_alive);
         }
+        if matches!(*load.borrow(), ModelLoadState::Loading) {
+            observer.enter(Phase::Loading);
+        }
         let load_state = load.wait_for(|load| !matches!(load, ModelLoadState::Loading)).await;
         match load_state.as_deref() {
-            Ok(ModelLoadState::Ready(model)) => Ok(model.clone()),
+            Ok(ModelLoadState::Ready(model)) => {
+                observer.enter(Phase::Queued);
+                Ok(model.clone())
+            }
             Ok(ModelLoadState::Failed(reason)) => Err(BackendError::Unusable(reason.clone())),
             _ => Err(BackendError::Unavailable(format!(
                 "loading of model {} was interrupted",
@@ -760,7 +771,8 @@ impl ModelCache {
         let benchmark = async |model: &ScannedModel| {
             let measurement = async {
                 let lease = self.lease(model, None).ok()?;
-                let engine = self.acquire(&lease, model, None).await.ok()?.engine;
+                let engine =
+                    self.acquire(&lease, model, None, &Default::default()).await.ok()?.engine;
                 let (ticket, now) = (&lease.ticket, jiff::Timestamp::now());
                 let start = |request| async move {
                     let prepared = Arc::clone(&engine.process).prepare(&request, now).await?;

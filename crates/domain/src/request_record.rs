@@ -1,0 +1,293 @@
+//! The record of one inference request: who made it, where its time went, and why it failed. It holds no text of the
+//! conversation.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::inference::InferenceRequest;
+
+/// Maximum length of an error message in a record, in bytes.
+const MESSAGE_BYTES_MAX: usize = 600;
+
+/// Length in bytes from which a part of an error message that is also in the conversation counts as a quotation.
+const QUOTE_BYTES_MIN: usize = 16;
+
+/// The stage that a running request is in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = RequestPhase)]
+pub enum Phase {
+    /// The node's own work: budgets, gates, routing, redaction and the proof.
+    #[default]
+    Node,
+    /// Waiting for a backend, for memory, for a saved KV cache, or before a retry.
+    Queued,
+    /// Waiting for the node's own engine to load the model.
+    Loading,
+    /// Waiting for the first token. At a server, this includes its own queue and loading.
+    Prefill,
+    /// Receiving tokens.
+    Decoding,
+    /// Waiting for the client to read the stream.
+    SlowClient,
+}
+
+/// Time that a request has spent in each [`Phase`], in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = RequestPhaseTimes)]
+pub struct PhaseTimes {
+    /// In the node's own work.
+    pub node_ms: f64,
+    /// In queues.
+    pub queued_ms: f64,
+    /// Loading the model.
+    pub loading_ms: f64,
+    /// Until the first token.
+    pub prefill_ms: f64,
+    /// From the first token to the last.
+    pub decoding_ms: f64,
+    /// Waiting for the client.
+    pub slow_client_ms: f64,
+}
+
+impl PhaseTimes {
+    /// Adds `elapsed` to the time of `phase`, rounded to a microsecond.
+    pub fn add(&mut self, phase: Phase, elapsed: Duration) {
+        let time_ms = match phase {
+            Phase::Node => &mut self.node_ms,
+            Phase::Queued => &mut self.queued_ms,
+            Phase::Loading => &mut self.loading_ms,
+            Phase::Prefill => &mut self.prefill_ms,
+            Phase::Decoding => &mut self.decoding_ms,
+            Phase::SlowClient => &mut self.slow_client_ms,
+        };
+        *time_ms = (*time_ms * 1e3 + elapsed.as_secs_f64() * 1e6).round() / 1e3;
+    }
+
+    /// Returns each phase with its time, in the usual order of a request.
+    pub fn by_phase(&self) -> [(Phase, f64); 6] {
+        [
+            (Phase::Queued, self.queued_ms),
+            (Phase::Loading, self.loading_ms),
+            (Phase::Prefill, self.prefill_ms),
+            (Phase::Decoding, self.decoding_ms),
+            (Phase::SlowClient, self.slow_client_ms),
+            (Phase::Node, self.node_ms),
+        ]
+    }
+
+    /// Returns the sum of all phases, in milliseconds.
+    pub fn total_ms(&self) -> f64 {
+        (self.by_phase().iter().map(|it| it.1).sum::<f64>() * 1e3).round() / 1e3
+    }
+}
+
+/// Whether a request has ended, and how.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RequestState {
+    /// It is waiting or being answered.
+    #[default]
+    Running,
+    /// It was answered.
+    Ok,
+    /// It ended with an error.
+    Failed,
+    /// The client left, or somebody cancelled it.
+    Cancelled,
+}
+
+/// One call of a backend.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RecordedAttempt {
+    /// Name of the backend.
+    pub backend: String,
+    /// Model that it was asked for; null for its default.
+    pub model: Option<String>,
+    /// `ok`, or the class of the error, such as `timeout`.
+    pub outcome: String,
+    /// The backend's own error. Only the node's owner gets it, since it may have addresses and paths.
+    pub error: Option<String>,
+}
+
+/// The record of an inference request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RequestRecord {
+    /// The `x-request-id` of the response. The choices of one request have the same, and a client can choose it.
+    pub id: String,
+    /// Arrival at the router, in Unix milliseconds.
+    pub started_ms: i64,
+    /// Name of the account, `owner` or `guest`; for a member or an agent, its name in the usage report.
+    pub account: String,
+    /// First product of the `User-Agent` header, such as `claude-cli/2.1.0`.
+    pub client: Option<String>,
+    /// Eight hex digits that the turns of a conversation share. Unless the client names its session, they change when the node restarts.
+    pub conversation: String,
+    /// `chat`, `completion`, `infill`, `decision`, `embedding` or `rerank`.
+    pub kind: String,
+    /// The model that answered; otherwise the requested one, if any.
+    pub model: Option<String>,
+    /// Whether it has ended, and how.
+    pub state: RequestState,
+    /// The current phase, or the last one of a request that did not succeed.
+    pub phase: Phase,
+    /// Class of the error, such as `busy`, `denied` or `refused`.
+    pub error_class: Option<String>,
+    /// The error, or who cancelled the request.
+    pub error: Option<String>,
+    /// Calls of backends, in order; at most 32.
+    pub attempts: Vec<RecordedAttempt>,
+    /// Prompt tokens; an estimate unless the request succeeded.
+    pub prompt_tokens: usize,
+    /// Prompt tokens from the prompt cache, if the backend reports them.
+    pub cached_tokens: Option<usize>,
+    /// Generated tokens; unless the request succeeded, an estimate of those that were streamed.
+    pub completion_tokens: usize,
+    /// Speed after the first token.
+    pub tokens_per_second: Option<f64>,
+    /// Cost of the answer at a provider, in billionths of a US dollar.
+    pub cost_nanousd: Option<u64>,
+    /// Number of secrets that were replaced in the last request to an external backend.
+    pub redactions: usize,
+    /// Time in each phase. They add up to the time since arrival.
+    pub times: PhaseTimes,
+    /// Id of the answer's envelope.
+    pub envelope_id: Option<String>,
+}
+
+/// Conditions that records must all meet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestFilter {
+    /// Request id.
+    pub id: Option<String>,
+    /// Name of the account.
+    pub account: Option<String>,
+    /// Name of the model.
+    pub model: Option<String>,
+    /// Conversation id.
+    pub conversation: Option<String>,
+    /// State.
+    pub state: Option<RequestState>,
+}
+
+impl RequestFilter {
+    /// Whether `record` meets every condition.
+    pub fn matches(&self, record: &RequestRecord) -> bool {
+        let is =
+            |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|it| it == value);
+        is(&self.id, &record.id)
+            && is(&self.account, &record.account)
+            && is(&self.model, record.model.as_deref().unwrap_or_default())
+            && is(&self.conversation, &record.conversation)
+            && self.state.is_none_or(|it| it == record.state)
+    }
+
+    /// Returns the JSON of each value that a matching record has, by which others are passed over without parsing.
+    pub fn json_values(&self) -> Vec<String> {
+        let texts =
+            [&self.id, &self.account, &self.model, &self.conversation].into_iter().flatten();
+        let texts = texts.map(|it| serde_json::json!(it));
+        texts.chain(self.state.map(|it| serde_json::json!(it))).map(|it| it.to_string()).collect()
+    }
+}
+
+/// Receiver of what happens to a request.
+pub trait RequestObserver: Send + Sync {
+    /// Ends the current phase, and begins `phase`.
+    fn enter(&self, phase: Phase);
+
+    /// Adds a call of a backend.
+    fn record_attempt(&self, attempt: RecordedAttempt);
+}
+
+/// The observer of a request, if it has one. It is no part of what is asked, so all are equal.
+#[derive(Clone, Default)]
+pub struct Observer(pub Option<Arc<dyn RequestObserver>>);
+
+impl PartialEq for Observer {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Observer")
+    }
+}
+
+impl Observer {
+    /// Reports that the request is now in `phase`.
+    pub fn enter(&self, phase: Phase) {
+        self.0.iter().for_each(|it| it.enter(phase));
+    }
+}
+
+impl InferenceRequest {
+    /// Reports a call of `backend` to the request's observer. `outcome` is `ok` or the class of `error`.
+    pub fn record_attempt(&self, backend: &str, outcome: &str, error: Option<&dyn fmt::Display>) {
+        let Some(observer) = &self.observer.0 else { return };
+        observer.record_attempt(RecordedAttempt {
+            backend: backend.to_owned(),
+            model: self.model.clone(),
+            outcome: outcome.to_owned(),
+            error: error.map(|it| self.without_quotations(&it.to_string())),
+        });
+    }
+
+    /// Shortens an error message to 600 bytes, and replaces with `…` each run of 16 bytes or more that it shares with
+    /// the conversation. Servers quote the input that they reject.
+    pub fn without_quotations(&self, message: &str) -> String {
+        let message = &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)];
+        let windows = || {
+            let starts = message
+                .char_indices()
+                .map(|it| it.0)
+                .filter(|it| it + QUOTE_BYTES_MIN <= message.len());
+            starts.map(|start| start..message.ceil_char_boundary(start + QUOTE_BYTES_MIN))
+        };
+        let Ok(searcher) = aho_corasick::AhoCorasick::new(windows().map(|it| &message[it])) else {
+            return String::new();
+        };
+        let mut is_found = vec![false; searcher.patterns_len()];
+        for text in self.texts() {
+            searcher
+                .find_overlapping_iter(text)
+                .for_each(|it| is_found[it.pattern().as_usize()] = true);
+        }
+        let (mut kept, mut end) = (String::new(), 0);
+        for (quoted, _) in windows().zip(is_found).filter(|it| it.1) {
+            if quoted.start > end || end == 0 {
+                kept.extend([&message[end..quoted.start], "…"]);
+            }
+            end = quoted.end;
+        }
+        kept + &message[end..]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use crate::inference::request::{RawInferenceRequest, RequestLimits};
+    use crate::inference::task::Task;
+
+    proptest! {
+        #[test]
+        fn an_error_keeps_its_own_words_and_none_of_the_prompt(
+            prompt in "[a-z\u{e9}\u{5b57}]{40,90}", start in 0..20_usize, length in 16..20_usize,
+        ) {
+            let quoted: String = prompt.chars().skip(start).take(length).collect();
+            let raw = RawInferenceRequest { task: Task::from_prompt(prompt), ..Default::default() };
+            let request = raw.validate(&RequestLimits::default())?;
+            prop_assert_eq!(request.without_quotations(&format!("BAD '{quoted}' HERE")), "BAD '…' HERE");
+            prop_assert_eq!(request.without_quotations(&quoted), "…");
+            prop_assert_eq!(request.without_quotations("CUDA: OUT OF MEMORY"), "CUDA: OUT OF MEMORY");
+        }
+    }
+}

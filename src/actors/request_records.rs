@@ -1,0 +1,224 @@
+//! Actor that stores the records of inference requests, lists them, and cancels running requests.
+//!
+//! A row's key is `SEQUENCE/OWNER`, so rows are in the order in which their requests ended, and those of other accounts
+//! are passed over without parsing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_api::requests::RequestPage;
+use bizra_domain::ledger::account_from_client_storage_id;
+use bizra_domain::request_record::RequestFilter;
+use bizra_os::clock;
+use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use tokio::sync::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
+
+use crate::actor::{Actor, ActorError, ActorMessageContext};
+use crate::messages::request_records::{
+    RecordScope, RequestRecordsMsg, RequestTracker, StoredRecord,
+};
+
+/// Actor name in the supervision tree.
+pub const NAME: &str = "requests";
+
+/// Interval between writes. A transaction for each record would cost as much as its request; `kill -9` loses at most this.
+const WRITE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Number of intervals after which an idle node removes expired records: an hour.
+const IDLE_INTERVALS_MAX: u32 = 1800;
+
+/// Time for which a record is kept.
+const RETENTION: Duration = Duration::from_secs(30 * 86_400);
+
+/// Maximum number of records, each of which takes about 0.7 kB.
+const RECORDS_MAX: u64 = 100_000;
+
+/// Actor that owns the records of inference requests.
+#[derive(Clone, Debug)]
+pub struct RequestRecordsActor {
+    /// Database of the records.
+    pub store: Arc<Store>,
+    /// Source of the records.
+    pub tracker: RequestTracker,
+}
+
+/// State of the actor.
+#[derive(Debug)]
+pub struct RequestRecordsState {
+    /// Held while records are stored, so that an erasure cannot be overtaken by them.
+    writing: Arc<Mutex<()>>,
+    writer: AbortOnDropHandle<()>,
+}
+
+fn key_prefix(sequence: u64) -> String {
+    format!("{sequence:020}/")
+}
+
+impl RequestRecordsActor {
+    /// Stores the ended requests, and applies the retention limits. On failure they stay with the tracker.
+    async fn store_ended_requests(&self) -> Result<(), StoreError> {
+        let (ended, dropped) = {
+            let mut requests = self.tracker.lock();
+            (requests.unstored.clone(), std::mem::take(&mut requests.dropped))
+        };
+        if dropped > 0 {
+            warn!(
+                actor = NAME,
+                dropped, "records of requests were dropped before they could be stored"
+            );
+        }
+        let mut batch = KeyValueWriteBatch::default();
+        for it in &ended {
+            batch.put(KeyValueTable::Requests, key_prefix(it.sequence) + &it.owner, &it.stored);
+        }
+        let expired_ms = clock::now_unsigned_ms().saturating_sub(RETENTION.as_secs() * 1000);
+        batch.trim(KeyValueTable::Requests, key_prefix(expired_ms * 1000), RECORDS_MAX);
+        self.store.write_rows(batch).await?;
+        let last = ended.back().map_or(0, |it| it.sequence);
+        self.tracker.lock().unstored.retain(|it| it.sequence > last);
+        Ok(())
+    }
+
+    async fn write_periodically(self, writing: Arc<Mutex<()>>) {
+        let mut idle_intervals = 0;
+        loop {
+            tokio::time::sleep(WRITE_INTERVAL).await;
+            idle_intervals += 1;
+            let is_due =
+                idle_intervals > IDLE_INTERVALS_MAX || !self.tracker.lock().unstored.is_empty();
+            // The store reports its own failure, and the records stay listed meanwhile.
+            if is_due && self.store.current_write_error().is_none() {
+                let _guard = writing.lock().await;
+                let _ = self.store_ended_requests().await;
+                idle_intervals = 0;
+            }
+        }
+    }
+
+    /// Builds a page from the tracker and the store. Blocking.
+    fn read_page(
+        &self,
+        scope: &RecordScope,
+        filter: &RequestFilter,
+        before: Option<u64>,
+        limit: usize,
+    ) -> Result<RequestPage, StoreError> {
+        let (running, unstored) = {
+            let requests = self.tracker.lock();
+            (Vec::from_iter(requests.running.values().cloned()), requests.unstored.clone())
+        };
+        let running = running.iter().filter(|it| before.is_none() && scope.includes(&it.owner));
+        let running = running
+            .map(|it| StoredRecord { record: it.with_record(|it| it.clone()), client_error: None });
+        let running =
+            running.map(|it| it.into_view(scope)).filter(|it| filter.matches(it)).collect();
+        let before = before.unwrap_or(u64::MAX);
+        let is_wanted = |owner: &str, stored: &StoredRecord| {
+            scope.includes(owner) && filter.matches(&stored.record)
+        };
+        // One more than the limit shows whether there is a next page.
+        let recent = unstored
+            .iter()
+            .rev()
+            .filter(|it| it.sequence < before && is_wanted(&it.owner, &it.stored));
+        let mut ended: Vec<_> =
+            recent.take(limit + 1).map(|it| (it.sequence, it.stored.clone())).collect();
+        // What has been stored since the copy above is in that copy.
+        let end_key = key_prefix(unstored.front().map_or(before, |it| it.sequence.min(before)));
+        let values = filter.json_values();
+        self.store.visit_rows_backwards(KeyValueTable::Requests, &end_key, &mut |key, json| {
+            if let Some((sequence, owner)) = key.split_once('/').filter(|it| scope.includes(it.1))
+                && let Ok(json) = str::from_utf8(json)
+                && values.iter().all(|it| json.contains(it))
+                && let (Ok(sequence), Ok(stored)) = (sequence.parse(), serde_json::from_str(json))
+                && is_wanted(owner, &stored)
+            {
+                ended.push((sequence, stored));
+            }
+            ended.len() <= limit
+        })?;
+        let has_more = ended.len() > limit;
+        ended.truncate(limit);
+        let next = ended.last().map(|it| it.0).filter(|_| has_more);
+        Ok(RequestPage {
+            running,
+            ended: ended.into_iter().map(|it| it.1.into_view(scope)).collect(),
+            next,
+        })
+    }
+}
+
+impl Actor for RequestRecordsActor {
+    type Msg = RequestRecordsMsg;
+    type State = RequestRecordsState;
+    const STARTS_INLINE: bool = true;
+
+    async fn start(&self) -> Result<RequestRecordsState, ActorError> {
+        let writing = Arc::<Mutex<()>>::default();
+        let writer = bizra_os::task::spawn(self.clone().write_periodically(Arc::clone(&writing)));
+        Ok(RequestRecordsState { writing, writer: AbortOnDropHandle::new(writer) })
+    }
+
+    async fn handle(
+        &self,
+        message: RequestRecordsMsg,
+        context: ActorMessageContext,
+        state: &mut RequestRecordsState,
+    ) -> Result<(), ActorError> {
+        let actor = self.clone();
+        match message {
+            RequestRecordsMsg::List { scope, filter, before, limit, reply } => context
+                .spawn_blocking(reply, move || {
+                    actor
+                        .read_page(&scope, &filter, before, limit)
+                        .map_err(|error| error.to_string())
+                }),
+            RequestRecordsMsg::Cancel { scope, id, reply } => {
+                let reason = match scope {
+                    RecordScope::All => "the node's owner cancelled this request",
+                    RecordScope::Account(_) => "this request was cancelled by its account",
+                };
+                let requests = self.tracker.lock();
+                let running = requests.running.values().filter(|it| scope.includes(&it.owner));
+                let named = running.filter(|it| it.with_record(|it| it.id == id));
+                reply.send(named.inspect(|it| it.cancel(reason)).count());
+            }
+            RequestRecordsMsg::EraseAccount { account, reply } => {
+                let writing = Arc::clone(&state.writing);
+                context.spawn_uncancellable(async move {
+                    let _guard = writing.lock().await;
+                    actor
+                        .tracker
+                        .lock()
+                        .unstored
+                        .retain(|it| account_from_client_storage_id(&it.owner) != account);
+                    let mut batch = KeyValueWriteBatch::default();
+                    batch.remove_containing(KeyValueTable::Requests, format!("/{account}#"));
+                    reply.send(
+                        actor.store.write_rows(batch).await.map_err(|error| error.to_string()),
+                    );
+                });
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_health(&self, state: &mut RequestRecordsState) -> Result<(), ActorError> {
+        if state.writer.is_finished() {
+            return Err("the task that stores the records has ended".into());
+        }
+        Ok(())
+    }
+
+    async fn stop(&self, state: &mut RequestRecordsState, is_supervisor_requested: bool) {
+        state.writer.abort();
+        if is_supervisor_requested
+            && !self.tracker.lock().unstored.is_empty()
+            && let Err(error) = self.store_ended_requests().await
+        {
+            warn!(actor = NAME, %error, "failed to store the records of the last requests");
+        }
+    }
+}
