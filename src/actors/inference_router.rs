@@ -647,7 +647,9 @@ impl RouterService {
         request.original.as_ref().zip(self.pool.server_rules(backend)).is_some_and(
             |(it, server)| {
                 server.forwarded_apis.contains(&it.api())
-                    || server.forwards_on_demand && it.prefers_forwarding
+                    || server
+                        .self_hosted_forwarding_min
+                        .is_some_and(|least| it.self_hosted >= least)
             },
         )
     }

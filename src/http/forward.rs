@@ -11,7 +11,7 @@ use axum::response::Response;
 use bizra_api::parameters::BizraRequestExtensions;
 use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::extra::ExtraParameters;
-use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
 use bizra_domain::inference::role_order::roles_alternate;
 use bizra_domain::inference::{InferenceRequest, UNTRANSLATABLE_FIELD};
 use bizra_proof::envelope::EnvelopeId;
@@ -19,7 +19,7 @@ use bizra_proof::json::JsonText;
 use bizra_protocol::Api;
 use bizra_protocol::answer::{Event, EventWriter, Withheld};
 use bizra_protocol::request::{
-    ClientRequest, DENIED_FIELDS, embedded_file_base64, visit_untranslated,
+    ClientRequest, DENIED_FIELDS, SelfHostedForwarding, embedded_file_base64, visit_untranslated,
 };
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ use crate::http::generation::{
 use crate::http::history::{SubstitutionAction, UnreadableContentSubstitutions};
 use crate::http::openai::completion_response::{CompletionEndpoint, FinishedCompletion};
 use crate::http::openai::parameters::OpenAiParameters;
-use crate::http::openai::{chat_fields, responses};
+use crate::http::openai::{chat_fields, parse_chat_request, responses};
 use crate::http::parameters::extra_parameters;
 use crate::http::tool_loop::SERVER_TOOL_PREFIX;
 
@@ -73,12 +73,23 @@ impl ForwardableRequest {
         let mut outline = None;
         let limits = generation.app.limits.get();
         let is_restricted = generation.client.is_api_key_or_federation_peer();
-        // What the node does not know could make a self-hosted server read a file, or another account's cache.
-        let prefers_forwarding = api == Api::Chat
-            && limits.forwards_on_demand
-            && !is_restricted
-            && is_better_forwarded(&body, validated.as_ref().ok().map(|it| &*it.request));
-        if (prefers_forwarding || limits.forwarded_apis.contains(&api)) && is_forwardable(&body) {
+        let least = limits.self_hosted_forwarding_min.filter(|_| api == Api::Chat);
+        let translated = validated.as_ref().ok().map(|it| &*it.request);
+        let self_hosted = match least {
+            // One engine serves everybody, and a parameter that the node rejects may crash it.
+            Some(_) if translated.is_none() && !has_valid_parameters(&body, &limits.prompts) => {
+                SelfHostedForwarding::Never
+            }
+            // What the node does not know could make a server read a file, or another account's cache.
+            Some(_) if !is_restricted && is_better_forwarded(&body, translated) => {
+                SelfHostedForwarding::Always
+            }
+            Some(_) => SelfHostedForwarding::IfConfigured,
+            None => SelfHostedForwarding::Never,
+        };
+        if (least.is_some_and(|it| self_hosted >= it) || limits.forwarded_apis.contains(&api))
+            && is_forwardable(&body)
+        {
             let mut extra = match api {
                 Api::Chat => extra_parameters(&body, &chat_fields()),
                 Api::Responses | Api::Messages => ExtraParameters::default(),
@@ -91,7 +102,7 @@ impl ForwardableRequest {
                 Err(_) => read_outline(api, body),
             };
             (request.betas, request.attachments) = (betas, documents.into_readable_texts());
-            request.prefers_forwarding = prefers_forwarding;
+            request.self_hosted = self_hosted;
             request.denied_to_self_hosted = extra.take_omitted();
             request.denied_to_self_hosted.retain(|it| !DENIED_FIELDS.contains(&it.as_str()));
             if !is_restricted || request.restrict_to_api_key() {
@@ -137,7 +148,16 @@ impl ForwardableRequest {
     }
 }
 
-/// Whether translation would lose some of the chat completion `body`, and has nothing to repair in it. `translated` is
+/// Whether everything but the messages of the chat completion `body` passes the node's validation.
+fn has_valid_parameters(body: &Value, limits: &RequestLimits) -> bool {
+    let fields = body.as_object().into_iter().flatten().filter(|it| it.0 != "messages");
+    let messages = ("messages".to_owned(), json!([{ "role": "user", "content": "-" }]));
+    let body = fields.map(|(name, it)| (name.clone(), it.clone())).chain([messages]).collect();
+    parse_chat_request(&body, &ExtractedPdfTexts::default())
+        .is_ok_and(|it| it.raw.validate(limits).is_ok())
+}
+
+/// Whether translation would lose some of the chat completion `body`, and has nothing to repair, rename or check in it. `translated` is
 /// `None` if it cannot be translated.
 fn is_better_forwarded(body: &Value, translated: Option<&InferenceRequest>) -> bool {
     let mut is_lossy = false;
@@ -151,7 +171,19 @@ fn is_better_forwarded(body: &Value, translated: Option<&InferenceRequest>) -> b
             || request.task.prompt_role() == Role::Assistant
             || parts().any(|it| embedded_file_base64(it).is_some())
     };
-    is_lossy && !translated.is_some_and(needs_repair)
+    // Servers have their own names for these or apply them wrongly, and the node checks the answer against them.
+    let needs_mapping = |request: &InferenceRequest| {
+        request.reasoning_effort.is_some()
+            || request.sampling.repeat_penalty.is_some()
+            || !request.stop.is_empty()
+            || request.format.is_some()
+            || request.logprobs.is_some()
+            || request
+                .tools
+                .as_ref()
+                .is_some_and(|it| it.must_call || it.is_parallel == Some(false))
+    };
+    is_lossy && !translated.is_some_and(|it| needs_repair(it) || needs_mapping(it))
 }
 
 /// Whether a provider could serve the request without the node. It cannot run the node's tools, and the node could not

@@ -6,6 +6,7 @@ use bizra_backends::model_server::configured::ConfiguredServer;
 use bizra_config::{Config, WsConfig};
 use bizra_domain::inference::request;
 use bizra_protocol::Api;
+use bizra_protocol::request::SelfHostedForwarding;
 
 use crate::http::proxies::TrustedProxies;
 use crate::http::rate_limit::RequestRateLimits;
@@ -59,8 +60,8 @@ pub struct HttpLimits {
     /// The APIs in which some backend gets requests as the client sent them. In any other API, a request that cannot be
     /// translated is rejected at once.
     pub forwarded_apis: Vec<Api>,
-    /// Whether some backend gets the chat completions as they came of which translation would lose something.
-    pub forwards_on_demand: bool,
+    /// The least [`ConfiguredServer::self_hosted_forwarding_min`] of any server.
+    pub self_hosted_forwarding_min: Option<SelfHostedForwarding>,
     /// WebSocket limits.
     pub sockets: WebSocketLimits,
     /// Reverse proxies whose forwarded client address is trusted, and whose connections are exempt from the per-client
@@ -101,9 +102,10 @@ impl HttpLimits {
                 .flat_map(ConfiguredServer::forwarded_apis)
                 .copied()
                 .collect(),
-            forwards_on_demand: ConfiguredServer::all_from_config(&config.inference)
+            self_hosted_forwarding_min: ConfiguredServer::all_from_config(&config.inference)
                 .iter()
-                .any(ConfiguredServer::forwards_on_demand),
+                .filter_map(ConfiguredServer::self_hosted_forwarding_min)
+                .min(),
             sockets: WebSocketLimits::from_config(&config.ws),
             // Validated when the configuration was loaded.
             proxies: TrustedProxies::parse(&http.trusted_proxies).unwrap_or_default(),
@@ -218,7 +220,7 @@ impl Default for HttpLimits {
             shutdown_grace: Duration::from_secs(300),
             prompts: request::RequestLimits::default(),
             forwarded_apis: Vec::new(),
-            forwards_on_demand: false,
+            self_hosted_forwarding_min: None,
             sockets: WebSocketLimits::default(),
             proxies: TrustedProxies::default(),
         }

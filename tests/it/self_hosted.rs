@@ -12,7 +12,7 @@ fn script_answer(setup: &ScriptedNode) {
     let message = json!({ "role": "assistant", "content": "ok" });
     let answer = json!({
         "choices": [{ "index": 0, "message": message, "finish_reason": "stop", "x_tokens": [1] }],
-        "usage": { "prompt_tokens": 9, "completion_tokens": 1, "prompt_tokens_details": { "cached_tokens": 8 } },
+        "usage": { "prompt_tokens": 9, "completion_tokens": 1, "prompt_tokens_details": { "cached_tokens": 8 }, "x_cache_hits": 8 },
         "timings": { "cache_n": 8 },
     });
     setup.mock.script(Script::Answer(
@@ -89,6 +89,9 @@ async fn a_request_that_needs_repair_or_is_rejected_is_translated_and_its_loss_r
         setup.round_trip(CHAT, &body(CHAT, json!([named("ann"), named("bob")]))).await;
     assert!(sent["messages"][0]["name"].is_null(), "{sent}");
     assert_eq!(omitted(&response), ["name"]);
+    let request = with(body(CHAT, json!([named("ann")])), json!({ "repetition_penalty": 2 }));
+    let (response, sent) = setup.round_trip(CHAT, &request).await;
+    assert_eq!((&sent["repeat_penalty"], omitted(&response)), (&json!(2.0), vec!["name"]));
     setup.mock.script(rejection("unknown field name"));
     let (response, _) = setup.round_trip(CHAT, &body(CHAT, json!([named("ann")]))).await;
     assert_eq!(last_request(&setup)["messages"], json!([user("Hello.")]));
@@ -118,9 +121,43 @@ async fn forward_requests_keeps_the_accounts_of_a_server_apart() {
     assert_eq!(sent, with(hello(CHAT), json!({ "top_a": 0.5, "messages": [named("ann")] })));
     assert_eq!(omitted(&response), ["cache_salt", "lora", "x_route"]);
     assert_eq!(response["choices"][0]["x_tokens"], json!([1]));
-    assert!(
-        response["timings"].is_null() && response["usage"]["prompt_tokens_details"].is_null(),
-        "{response}"
-    );
+    assert!(response["timings"].is_null(), "{response}");
+    assert_eq!(response["usage"], json!({ "prompt_tokens": 9, "completion_tokens": 1 }));
+    setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_parameter_that_the_node_rejects_never_reaches_the_server() {
+    for forwards_all in [false, true] {
+        let setup =
+            scripted_node(false, |it| it.inference.openai[0].forward_requests = forwards_all).await;
+        for message in [named("ann"), user(json!([{ "type": "input_audio", "input_audio": {} }]))] {
+            for fields in [
+                json!({ "temperature": 1e30 }),
+                json!({ "logprobs": true, "top_logprobs": 40_000 }),
+                json!({ "prompt_logprobs": 1 }),
+                json!({ "json_schema": { "type": 7 } }),
+            ] {
+                let (status, error) =
+                    setup.client.post(CHAT, &with(body(CHAT, json!([message])), fields)).await;
+                assert_eq!(status, 400, "{error}");
+            }
+        }
+        assert!(setup.mock.requests.lock().unwrap().is_empty());
+        setup.node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn sound_that_the_model_cannot_read_is_the_clients_error() {
+    let setup = scripted_node(false, |_| ()).await;
+    setup.mock.script(Script::Answer(
+        500,
+        &[],
+        json!({ "error": { "message": "audio input is not supported" } }).to_string(),
+    ));
+    let sound = user(json!([{ "type": "input_audio", "input_audio": {} }]));
+    let (status, error) = setup.client.post(CHAT, &body(CHAT, json!([sound]))).await;
+    assert!(status == 400 && error.to_string().contains("audio input"), "{status} {error}");
     setup.node.shutdown().await;
 }

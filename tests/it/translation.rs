@@ -418,7 +418,11 @@ async fn a_strict_tool_stays_strict_unless_the_server_rejects_its_schema() {
         let (response, sent) = setup.round_trip(path, &request).await;
         assert_eq!(sent["tools"][0]["function"]["strict"], true, "{sent}");
         assert!(omitted(&response).is_empty(), "{response}");
-        setup.mock.script(rejection("Invalid schema for function 'f'"));
+        setup.mock.script(rejection(if path == CHAT {
+            "Extra inputs are not permitted"
+        } else {
+            "Invalid schema for function 'f'"
+        }));
         let (response, _) = setup.round_trip(path, &request).await;
         assert!(last_request(&setup)["tools"][0]["function"]["strict"].is_null());
         assert_eq!(omitted(&response), ["strict"]);

@@ -262,6 +262,12 @@ impl OpenAiServer {
                 {
                     self.translate(model, request).await
                 }
+                // llama.cpp's status for sound that its model cannot read. A retry would not help.
+                Err(ServerError::Failed(reason))
+                    if !request.is_outbound && reason.contains("not supported") =>
+                {
+                    Err(ServerError::Rejected { status: 400, reason })
+                }
                 result => result,
             };
         }

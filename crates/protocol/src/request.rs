@@ -61,14 +61,25 @@ pub struct ClientRequest {
     pub betas: Option<String>,
     /// Whether the request can be expressed in other APIs. If not, only a server with the same API can serve it.
     pub is_translatable: bool,
-    /// Whether translation would lose some of it, so that a self-hosted server gets it as it came too.
-    pub prefers_forwarding: bool,
+    /// The self-hosted OpenAI-compatible servers that get it as it came.
+    pub self_hosted: SelfHostedForwarding,
     /// Names of the top-level fields that a self-hosted server does not get, since it serves other accounts too.
     pub denied_to_self_hosted: Vec<String>,
     /// Text of each attached file that could be read, under the [`attachment_digest`] of its part.
     pub attachments: Vec<(Digest, Arc<str>)>,
     unread_texts: Vec<String>,
     text_bytes: usize,
+}
+
+/// The self-hosted OpenAI-compatible servers that get a request as it came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SelfHostedForwarding {
+    /// None: it is no chat completion, or has parameters that the node does not let an engine see.
+    Never,
+    /// Those with `forward_requests`.
+    IfConfigured,
+    /// All, since translation would lose some of it.
+    Always,
 }
 
 /// The values that the node sets in a forwarded request.
@@ -104,7 +115,7 @@ impl ClientRequest {
             omitted_hosted_tools: Vec::new(),
             betas: None,
             is_translatable: true,
-            prefers_forwarding: false,
+            self_hosted: SelfHostedForwarding::Never,
             denied_to_self_hosted: Vec::new(),
             attachments: Vec::new(),
             unread_texts: Vec::new(),

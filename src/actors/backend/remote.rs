@@ -632,16 +632,18 @@ impl RemoteBackend {
             else {
                 break result;
             };
-            // Each provider allows another subset of JSON Schema in a strict tool. One in the client's own API is right.
+            // Each server allows another subset of JSON Schema in a strict tool. A provider with the client's API knows best.
+            let may_relax = request.original.is_none() || !request.is_outbound;
             let is_about_schema =
                 ["strict", "schema"].iter().any(|it| reason.to_lowercase().contains(it));
-            if is_about_schema && request.original.is_none() && request.relax_strict_tools() {
+            if may_relax && is_about_schema && request.relax_strict_tools() {
                 is_strict_omitted = true;
-                continue;
-            }
             // A signature may cover messages that have changed since, and history must never fail a request.
-            if request.retain_reasoning_state(|_| false) == 0 {
-                break result;
+            } else if request.retain_reasoning_state(|_| false) == 0 {
+                if !may_relax || !request.relax_strict_tools() {
+                    break result;
+                }
+                is_strict_omitted = true;
             }
         };
         let no_logprobs = "does not return log probabilities";
@@ -700,7 +702,9 @@ impl RemoteBackend {
         if request.logprobs.is_some() && lacks_logprobs {
             return Err(self.unsupported_error("logprobs", model, no_logprobs));
         }
-        answer.end.omitted_parameters.extend(is_strict_omitted.then(|| "strict".to_owned()));
+        answer.end.omitted_parameters.extend(
+            (is_strict_omitted && answer.end.forwarded.is_none()).then(|| "strict".to_owned()),
+        );
         // Providers need the state only while a turn goes on, and simple clients expect nothing but text.
         let items = std::mem::take(&mut answer.end.reasoning_items);
         let state =

@@ -11,6 +11,7 @@ use bizra_config::RedactionConfig;
 use bizra_domain::inference::fallback::Alias;
 use bizra_domain::inference::{breaker, retry};
 use bizra_protocol::Api;
+use bizra_protocol::request::SelfHostedForwarding;
 
 use crate::actors::inference_router::Backend;
 
@@ -32,8 +33,8 @@ pub struct ServerRules {
     pub external_host: Option<String>,
     /// The APIs in which it gets requests as the client sent them.
     pub forwarded_apis: &'static [Api],
-    /// Whether it also gets those as they came of which translation would lose something.
-    pub forwards_on_demand: bool,
+    /// See [`ConfiguredServer::self_hosted_forwarding_min`].
+    pub self_hosted_forwarding_min: Option<SelfHostedForwarding>,
     /// The models that it offers besides those that it lists.
     pub catalog: ModelCatalog,
     /// Name of the server in the usage ledger, for requests that it sends outside the owner's network.
@@ -89,7 +90,7 @@ impl RoutingRules {
             let rules = ServerRules {
                 external_host: server.external_host(),
                 forwarded_apis: server.forwarded_apis(),
-                forwards_on_demand: server.forwards_on_demand(),
+                self_hosted_forwarding_min: server.self_hosted_forwarding_min(),
                 catalog: server.catalog(),
                 ledger_name: server.ledger_name(),
                 prices: PriceList {

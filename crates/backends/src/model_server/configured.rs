@@ -9,6 +9,7 @@ use bizra_domain::inference::Tier;
 use bizra_domain::ledger::PROVIDER_PREFIX;
 use bizra_os::private_file;
 use bizra_protocol::Api;
+use bizra_protocol::request::SelfHostedForwarding;
 
 use crate::model_server::catalog::ModelCatalog;
 use crate::model_server::{ModelServer, ServerKind};
@@ -114,22 +115,27 @@ impl ConfiguredServer {
         key.map(Some).ok_or_else(|| error("file contains no valid API key".to_owned()))
     }
 
-    /// Returns the APIs in which the server gets every request as the client sent it.
-    ///
-    /// By default, a self-hosted OpenAI-compatible server has none: its chat template and its answers often need the
-    /// repairs that translation makes. See [`Self::forwards_on_demand`].
+    /// Returns the APIs in which the server gets every request as the client sent it. A self-hosted OpenAI-compatible
+    /// server has none; see [`Self::self_hosted_forwarding_min`].
     pub fn forwarded_apis(&self) -> &'static [Api] {
         match self.kind {
             ServerKind::Anthropic => &[Api::Messages],
             ServerKind::OpenAi if self.external_host().is_some() => &[Api::Chat, Api::Responses],
-            ServerKind::OpenAi if self.config.forward_requests => &[Api::Chat],
+
             ServerKind::OpenAi | ServerKind::Ollama => &[],
         }
     }
 
-    /// Whether the server gets those chat completions as they came of which translation would lose something.
-    pub fn forwards_on_demand(&self) -> bool {
-        self.kind == ServerKind::OpenAi && self.forwarded_apis().is_empty()
+    /// Returns the least [`SelfHostedForwarding`] of the chat completions that the server gets as they came; `None`
+    /// unless it is self-hosted and OpenAI-compatible. Its chat template and its answers often need the repairs that
+    /// translation makes.
+    pub fn self_hosted_forwarding_min(&self) -> Option<SelfHostedForwarding> {
+        let least = if self.config.forward_requests {
+            SelfHostedForwarding::IfConfigured
+        } else {
+            SelfHostedForwarding::Always
+        };
+        (self.kind == ServerKind::OpenAi && self.external_host().is_none()).then_some(least)
     }
 
     /// Returns the server's routing tier. An external server is in the pool tier, whatever is configured.

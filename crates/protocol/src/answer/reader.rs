@@ -263,14 +263,16 @@ impl AnswerReader {
                 .extend(object.get("service_tier").map(|it| ("service_tier".into(), it.clone())));
         }
         if self.hides_cache_usage && self.api == Api::Chat {
-            // llama.cpp reports the hits in `timings` and `__verbose` too.
-            for (parent, name) in
-                [("/usage", "prompt_tokens_details"), ("", "timings"), ("", "__verbose")]
-            {
-                object
-                    .pointer_mut(parent)
-                    .and_then(Value::as_object_mut)
-                    .map(|it| it.shift_remove(name));
+            // Each server has its own names for the hits, so only the counts that metering needs stay.
+            const COUNTS: [&str; 4] =
+                ["prompt_tokens", "completion_tokens", "total_tokens", "completion_tokens_details"];
+            if let Some(usage) = object.get_mut("usage").and_then(Value::as_object_mut) {
+                usage.retain(|name, _| COUNTS.contains(&name.as_str()));
+            }
+            if let Some(fields) = object.as_object_mut() {
+                fields.retain(|name, _| {
+                    !["timings", "__verbose", "prompt_progress"].contains(&name.as_str())
+                });
             }
         } else if self.hides_cache_usage && object["usage"].is_object() {
             let usage = Value::Object(self.usage.clone());
