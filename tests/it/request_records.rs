@@ -126,6 +126,7 @@ async fn records_are_paged_and_survive_a_restart_but_not_their_account() {
     };
     send(&setup, &[(&ann, "a"), (&bob, "b"), (&ann, "c")]).await;
     setup.node.shutdown().await;
+    drop(setup.node);
     let data_dir = crate::live::config(setup.dir.path()).node.data_dir;
     let mut restarted = scripted_node(false, |config| config.node.data_dir = data_dir).await;
     restarted.client =

@@ -213,7 +213,7 @@ class Envelopes(ServiceTest):
 
         store_data(a, alice, "swordfish"), store_data(b, alice, "swordfish"), store_data(b, bob, "marlin")
         export = [json.loads(it) for it in a.owner("/accounts/alice/export").splitlines()]
-        self.assertEqual([it["type"] for it in export[3:]], ["conversation", "envelope", "envelope", "end"])
+        self.assertEqual([it["type"] for it in export[3:]], ["conversation", "envelope", "envelope", "request", "end"])
         file_query = "SELECT pg_relation_filenode('bizra.envelopes')"
         old_file = self.postgres.query(file_query)
         c.link.is_up.clear()

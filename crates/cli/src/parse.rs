@@ -24,13 +24,13 @@ Everyday commands:
 
 More commands:
   Inference   open, generate, models, providers, engine, patterns, agent
-  Monitoring  status, health, top, doctor, usage, findings, why, actors, chaos
+  Monitoring  status, health, top, doctor, usage, requests, findings, why
+  Supervisor  actors, chaos
   Proofs      envelope, log, audit, identity, check-endpoint, gates
   Sharing     accounts, secrets, preferences, invite, join, peers, federation
   Setup       reload, token, constitution, backup, restore, completions, man
 
-bizra COMMAND --help explains a command. bizra --help-all describes all of
-them, the global options (--url, --data-dir, --json) and the exit codes.
+bizra COMMAND --help explains one; --help-all adds global options, exit codes.
 ";
 
 /// Subcommands of `bizra federation` that used to be top-level commands, and still work as such.

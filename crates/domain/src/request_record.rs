@@ -13,8 +13,8 @@ use crate::inference::InferenceRequest;
 /// Maximum length of an error message in a record, in bytes.
 const MESSAGE_BYTES_MAX: usize = 600;
 
-/// Length in bytes from which a part of an error message that is also in the conversation counts as a quotation.
-const QUOTE_BYTES_MIN: usize = 16;
+/// Length in characters from which a part of an error message that is also in the conversation counts as a quotation.
+const QUOTE_CHARS_MIN: usize = 16;
 
 /// The stage that a running request is in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -239,16 +239,13 @@ impl InferenceRequest {
         });
     }
 
-    /// Shortens an error message to 600 bytes, and replaces with `…` each run of 16 bytes or more that it shares with
+    /// Shortens an error message to 600 bytes, and replaces with `...` each run of 16 characters or more that it shares with
     /// the conversation. Servers quote the input that they reject.
     pub fn without_quotations(&self, message: &str) -> String {
         let message = &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)];
         let windows = || {
-            let starts = message
-                .char_indices()
-                .map(|it| it.0)
-                .filter(|it| it + QUOTE_BYTES_MIN <= message.len());
-            starts.map(|start| start..message.ceil_char_boundary(start + QUOTE_BYTES_MIN))
+            let boundaries = || message.char_indices().map(|it| it.0).chain([message.len()]);
+            boundaries().zip(boundaries().skip(QUOTE_CHARS_MIN)).map(|(start, end)| start..end)
         };
         let Ok(searcher) = aho_corasick::AhoCorasick::new(windows().map(|it| &message[it])) else {
             return String::new();
@@ -262,7 +259,7 @@ impl InferenceRequest {
         let (mut kept, mut end) = (String::new(), 0);
         for (quoted, _) in windows().zip(is_found).filter(|it| it.1) {
             if quoted.start > end || end == 0 {
-                kept.extend([&message[end..quoted.start], "…"]);
+                kept.extend([&message[end..quoted.start], "..."]);
             }
             end = quoted.end;
         }
@@ -285,8 +282,8 @@ mod tests {
             let quoted: String = prompt.chars().skip(start).take(length).collect();
             let raw = RawInferenceRequest { task: Task::from_prompt(prompt), ..Default::default() };
             let request = raw.validate(&RequestLimits::default())?;
-            prop_assert_eq!(request.without_quotations(&format!("BAD '{quoted}' HERE")), "BAD '…' HERE");
-            prop_assert_eq!(request.without_quotations(&quoted), "…");
+            prop_assert_eq!(request.without_quotations(&format!("BAD '{quoted}' HERE")), "BAD '...' HERE");
+            prop_assert_eq!(request.without_quotations(&quoted), "...");
             prop_assert_eq!(request.without_quotations("CUDA: OUT OF MEMORY"), "CUDA: OUT OF MEMORY");
         }
     }

@@ -79,7 +79,7 @@ fn bizra_extension() -> Value {
         "degraded": true,
         "duration_ms": 3.0,
         "ttft_ms": 1.0,
-        "tokens_per_second": 1500.0,
+        "tokens_per_second": 2000.0,
         "salt": "02".repeat(16),
         "envelope_id": format!("pci_{}", "01".repeat(16)),
         "envelope": envelope(),

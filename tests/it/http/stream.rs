@@ -308,7 +308,7 @@ async fn text_is_streamed_in_chunks_and_the_proof_comes_last() {
     assert_eq!(last.1["request_id"], "mine");
     assert_eq!(last.1["envelope"], envelope());
     assert_eq!((&last.1["tier"], &last.1["requested_tier"]), (&json!("Edge"), &json!("Local")));
-    assert_eq!((&last.1["degraded"], &last.1["tokens_per_second"]), (&json!(true), &json!(1500.0)));
+    assert_eq!((&last.1["degraded"], &last.1["tokens_per_second"]), (&json!(true), &json!(2000.0)));
 }
 
 #[tokio::test]

@@ -87,6 +87,8 @@ const API_KEY_PATHS: &[&str] = &[
     "/pci/envelope/{id}/proof",
     "/preferences/own",
     "/preferences/set",
+    "/requests",
+    "/requests/{id}/cancel",
     "/secrets",
     "/secrets/forget",
     "/session",

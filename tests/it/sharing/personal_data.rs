@@ -72,10 +72,12 @@ async fn an_export_has_all_data_of_one_account() {
     let text = fs::read_to_string(&file).unwrap();
     assert!(!text.contains("marlin") && !text.contains(team.alice.token()));
     let records = parse_lines(&text);
-    let [account, usage, preferences, conversation, exported, envelopes @ .., end] = &records[..]
+    let [account, usage, preferences, conversation, exported, answered @ .., end] = &records[..]
     else {
         panic!("{text}")
     };
+    let (envelopes, requests) = answered.split_at(answered.len() / 2);
+    assert!(requests.iter().all(|it| it["type"] == "request" && it["account"] == "alice"));
     assert_eq!(account["account"]["name"], "alice");
     assert_eq!(usage["usage"][0]["requests"], 101);
     assert_eq!(preferences["preferences"][0]["value"], "swordfish");

@@ -290,7 +290,7 @@ async fn msgpack_subprotocol_works_over_binary_frames() {
     fixture.publish("\u{6f22}");
     assert_eq!(socket.recv_frame().await["data"]["id"], "\u{6f22}");
     let answer = socket.call("inference.generate", json!({ "prompt": "count" })).await.unwrap();
-    assert_eq!(answer["tokens_per_second"], 1500.0);
+    assert_eq!(answer["tokens_per_second"], 2000.0);
     socket.send_frame(json!({ "type": "generate", "prompt": "count" })).await;
     assert_eq!(socket.recv_frame().await["text"], "one ");
 
