@@ -19,7 +19,8 @@ use bizra_proof::json::JsonText;
 use bizra_protocol::Api;
 use bizra_protocol::answer::{Event, EventWriter, Withheld};
 use bizra_protocol::request::{
-    ClientRequest, DENIED_FIELDS, SelfHostedForwarding, embedded_file_base64, visit_untranslated,
+    ClientRequest, DENIED_FIELDS, SelfHostedForwarding, embedded_file_base64, is_empty_value,
+    visit_untranslated,
 };
 use serde_json::{Value, json};
 
@@ -76,10 +77,6 @@ impl ForwardableRequest {
         let least = limits.self_hosted_forwarding_min.filter(|_| api == Api::Chat);
         let translated = validated.as_ref().ok().map(|it| &*it.request);
         let self_hosted = match least {
-            // One engine serves everybody, and a parameter that the node rejects may crash it.
-            Some(_) if translated.is_none() && !has_valid_parameters(&body, &limits.prompts) => {
-                SelfHostedForwarding::Never
-            }
             // What the node does not know could make a server read a file, or another account's cache.
             Some(_) if !is_restricted && is_better_forwarded(&body, translated) => {
                 SelfHostedForwarding::Always
@@ -87,9 +84,10 @@ impl ForwardableRequest {
             Some(_) => SelfHostedForwarding::IfConfigured,
             None => SelfHostedForwarding::Never,
         };
-        if (least.is_some_and(|it| self_hosted >= it) || limits.forwarded_apis.contains(&api))
-            && is_forwardable(&body)
-        {
+        // One engine serves everybody, and a parameter that the node has not accepted may crash it.
+        let is_for_self_hosted = least.is_some_and(|it| self_hosted >= it)
+            && has_valid_parameters(&body, &limits.prompts);
+        if (is_for_self_hosted || limits.forwarded_apis.contains(&api)) && is_forwardable(&body) {
             let mut extra = match api {
                 Api::Chat => extra_parameters(&body, &chat_fields()),
                 Api::Responses | Api::Messages => ExtraParameters::default(),
@@ -102,7 +100,9 @@ impl ForwardableRequest {
                 Err(_) => read_outline(api, body),
             };
             (request.betas, request.attachments) = (betas, documents.into_readable_texts());
-            request.self_hosted = self_hosted;
+            if is_for_self_hosted {
+                request.self_hosted = self_hosted;
+            }
             request.denied_to_self_hosted = extra.take_omitted();
             request.denied_to_self_hosted.retain(|it| !DENIED_FIELDS.contains(&it.as_str()));
             if !is_restricted || request.restrict_to_api_key() {
@@ -148,9 +148,32 @@ impl ForwardableRequest {
     }
 }
 
-/// Whether everything but the messages of the chat completion `body` passes the node's validation.
+/// Whether everything but the messages of the chat completion `body` passes the node's validation, and no field of it
+/// escapes that because another one overrides it.
 fn has_valid_parameters(body: &Value, limits: &RequestLimits) -> bool {
-    let fields = body.as_object().into_iter().flatten().filter(|it| it.0 != "messages");
+    /// Other names of the output format, the tools and the reasoning effort. Translation maps or rejects them.
+    const ALIASES: [&str; 7] = [
+        "grammar",
+        "json_schema",
+        "functions",
+        "function_call",
+        "think",
+        "thinking",
+        "enable_thinking",
+    ];
+    let format = &body["response_format"];
+    let is_format_field =
+        |name: &String| name == "type" || name == "json_schema" && format["type"] == "json_schema";
+    if ALIASES.iter().any(|it| !is_empty_value(&body[it]))
+        || !format.as_object().is_none_or(|it| it.keys().all(is_format_field))
+    {
+        return false;
+    }
+    // With the choice `none`, the tools would not be looked at.
+    let is_checked = |(name, value): &(&String, &Value)| {
+        *name != "messages" && (*name != "tool_choice" || *value != "none")
+    };
+    let fields = body.as_object().into_iter().flatten().filter(is_checked);
     let messages = ("messages".to_owned(), json!([{ "role": "user", "content": "-" }]));
     let body = fields.map(|(name, it)| (name.clone(), it.clone())).chain([messages]).collect();
     parse_chat_request(&body, &ExtractedPdfTexts::default())

@@ -136,6 +136,7 @@ async fn a_parameter_that_the_node_rejects_never_reaches_the_server() {
                 json!({ "temperature": 1e30 }),
                 json!({ "logprobs": true, "top_logprobs": 40_000 }),
                 json!({ "prompt_logprobs": 1 }),
+                json!({ "grammar": "root ::= \"a\"" }),
                 json!({ "json_schema": { "type": 7 } }),
             ] {
                 let (status, error) =
@@ -159,5 +160,22 @@ async fn sound_that_the_model_cannot_read_is_the_clients_error() {
     let sound = user(json!([{ "type": "input_audio", "input_audio": {} }]));
     let (status, error) = setup.client.post(CHAT, &body(CHAT, json!([sound]))).await;
     assert!(status == 400 && error.to_string().contains("audio input"), "{status} {error}");
+    setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_parameter_that_another_overrides_does_not_reach_the_server_unchecked() {
+    let setup = scripted_node(false, |it| it.inference.openai[0].forward_requests = true).await;
+    let unchecked = json!({ "type": "unchecked" });
+    let tool = json!({ "type": "function", "function": { "name": "", "parameters": unchecked } });
+    for fields in [
+        json!({ "json_schema": unchecked, "response_format": { "type": "text" } }),
+        json!({ "response_format": { "type": "text", "schema": unchecked } }),
+        json!({ "tools": [tool], "tool_choice": "none" }),
+        json!({ "functions": [tool["function"]], "function_call": "none" }),
+    ] {
+        let (_, sent) = setup.round_trip(CHAT, &with(hello(CHAT), fields)).await;
+        assert!(!sent.to_string().contains("unchecked"), "{sent}");
+    }
     setup.node.shutdown().await;
 }

@@ -30,6 +30,7 @@ pub mod ttft;
 pub mod work_share;
 
 mod error;
+mod grammar;
 
 use std::collections::BTreeMap;
 use std::fmt;

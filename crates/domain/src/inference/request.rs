@@ -199,6 +199,9 @@ pub enum RequestError {
     /// The schema of the response format is invalid or too large.
     #[error("invalid schema in the response format: {0}")]
     Format(String),
+    /// The grammar exceeds a limit.
+    #[error("{0}")]
+    Grammar(String),
     /// `max_tokens` is 0.
     #[error("the output token limit must be at least 1, or -1 for no limit")]
     MaxTokens,
@@ -262,6 +265,7 @@ impl RequestError {
             | Self::ToolSize(_) => "tools",
             Self::ToolChoice(_) => "tool_choice",
             Self::Format(_) => "response_format",
+            Self::Grammar(_) => "grammar",
             Self::MaxTokens => "max_tokens",
             Self::Range { field, .. } => field,
             Self::LogitBiases(_) => "logit_bias",
@@ -289,6 +293,7 @@ impl RequestError {
             | Self::ToolChoice(_)
             | Self::Format(_) => "INVALID_FIELD",
             Self::MaxTokens
+            | Self::Grammar(_)
             | Self::ToolCount(_)
             | Self::ToolName { .. }
             | Self::ToolSize(_)
@@ -357,6 +362,11 @@ impl RawInferenceRequest {
         );
         if let Some(reason) = self.format.as_ref().and_then(StructuredOutputFormat::schema_error) {
             return Err(RequestError::Format(reason));
+        }
+        if let Some(StructuredOutputFormat::Grammar(grammar)) = &self.format
+            && let Some(reason) = super::grammar::exceeded_grammar_limit(grammar)
+        {
+            return Err(RequestError::Grammar(reason));
         }
         let logprobs = validate_logprobs(self.top_logprobs, self.has_prompt_logprobs)?;
         Ok(InferenceRequest {
