@@ -175,15 +175,20 @@ impl Actor for RequestRecordsActor {
                         .read_page(&scope, &filter, before, limit)
                         .map_err(|error| error.to_string())
                 }),
-            RequestRecordsMsg::Cancel { scope, id, reply } => {
+            RequestRecordsMsg::Cancel { scope, id, account, reply } => {
                 let reason = match scope {
                     RecordScope::All => "the node's owner cancelled this request",
                     RecordScope::Account(_) => "this request was cancelled by its account",
                 };
                 let requests = self.tracker.lock();
                 let running = requests.running.values().filter(|it| scope.includes(&it.owner));
-                let named = running.filter(|it| it.with_record(|it| it.id == id));
-                reply.send(named.inspect(|it| it.cancel(reason)).count());
+                let filter = RequestFilter { id: Some(id), account, ..RequestFilter::default() };
+                let named: Vec<_> =
+                    running.filter(|it| it.with_record(|it| filter.matches(it))).collect();
+                let is_one_account = named.iter().all(|it| it.owner == named[0].owner);
+                reply.send(
+                    is_one_account.then(|| named.iter().inspect(|it| it.cancel(reason)).count()),
+                );
             }
             RequestRecordsMsg::EraseAccount { account, reply } => {
                 let writing = Arc::clone(&state.writing);

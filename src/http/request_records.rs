@@ -60,6 +60,13 @@ struct RequestQuery {
     limit: Option<usize>,
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct CancelQuery {
+    /// The account, if several use this id.
+    account: Option<String>,
+}
+
 fn scope_of(app: &AppState, client: ClientIdentity) -> Result<RecordScope, ApiError> {
     if client.is_owner() {
         return Ok(RecordScope::All);
@@ -103,26 +110,38 @@ async fn list_requests(
 
 /// Cancels a running inference request.
 ///
-/// Its client gets 400, which agents do not retry, and is charged as if it had disconnected. An API key can cancel only
+/// Its client gets 400, which agents do not retry, or an error event if the stream has begun. It
+/// is charged as if it had disconnected. An API key can cancel only
 /// those of its account.
 #[utoipa::path(
     post,
     path = "/api/v1/requests/{id}/cancel",
-    params(("id" = String, Path, description = "The `x-request-id`.", pattern = "^[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}$", example = "req-1")),
-    responses((status = 200, body = CancelledRequests), (status = 404, description = "No such request is running.")),
+    params(("id" = String, Path, description = "The `x-request-id`.", pattern = "^[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}$", example = "req-1"), CancelQuery),
+    responses((status = 409, description = "Several accounts have a request with this id; name one."), (status = 200, body = CancelledRequests), (status = 404, description = "No such request is running.")),
 )]
 async fn cancel_request(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
+    query: Result<Query<CancelQuery>, QueryRejection>,
 ) -> Result<Json<CancelledRequests>, ApiError> {
-    match app.handles.request_records.cancel(deadline, scope_of(&app, client)?, id?.0).await? {
-        0 => Err(ApiError::new(
+    match app
+        .handles
+        .request_records
+        .cancel(deadline, scope_of(&app, client)?, id?.0, query?.0.account)
+        .await?
+    {
+        None => Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "REQUEST_AMBIGUOUS",
+            "several accounts have a running request with this id; name the account",
+        )),
+        Some(0) => Err(ApiError::new(
             StatusCode::NOT_FOUND,
             "REQUEST_UNKNOWN",
             "no request with this id is running; see bizra requests",
         )),
-        cancelled => Ok(Json(CancelledRequests { cancelled })),
+        Some(cancelled) => Ok(Json(CancelledRequests { cancelled })),
     }
 }

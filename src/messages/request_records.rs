@@ -10,7 +10,8 @@ use bizra_api::requests::RequestPage;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::affinity::ConversationPrefixHash;
 use bizra_domain::request_record::{
-    Observer, Phase, RecordedAttempt, RequestFilter, RequestObserver, RequestRecord, RequestState,
+    Observer, Phase, RUNNING, RecordedAttempt, RequestFilter, RequestObserver, RequestRecord,
+    RequestState,
 };
 use bizra_os::clock;
 use serde::{Deserialize, Serialize};
@@ -49,8 +50,9 @@ requests! {
     RequestRecordsMsg {
         /// Lists the running requests, and at most `limit` that ended before the cursor `before`.
         list => List { scope: RecordScope, filter: Box<RequestFilter>, before: Option<u64>, limit: usize } -> Result<RequestPage, String>;
-        /// Cancels the running requests with this id, and returns their number.
-        cancel => Cancel { scope: RecordScope, id: String } -> usize;
+        /// Cancels the running requests with this id, of `account` if given, and returns their number. Cancels nothing
+        /// and returns `None` if they are of several accounts, since a client chooses the id.
+        cancel => Cancel { scope: RecordScope, id: String, account: Option<String> } -> Option<usize>;
         /// Deletes the records of a ledger account.
         erase_account => EraseAccount { account: String } -> Result<(), String>;
     }
@@ -204,9 +206,17 @@ impl RequestObserver for RunningRequest {
 
     fn record_attempt(&self, attempt: RecordedAttempt) {
         self.with_record(|it| {
+            it.attempts.pop_if(|last| last.outcome == RUNNING && attempt.outcome != RUNNING);
+            interrupt_running_attempt(it);
             it.attempts.truncate(ATTEMPTS_MAX - 1);
             it.attempts.push(attempt);
         });
+    }
+}
+
+fn interrupt_running_attempt(record: &mut RequestRecord) {
+    if let Some(last) = record.attempts.last_mut().filter(|it| it.outcome == RUNNING) {
+        "interrupted".clone_into(&mut last.outcome);
     }
 }
 
@@ -224,6 +234,7 @@ pub struct TrackedRequest {
 impl Drop for TrackedRequest {
     fn drop(&mut self) {
         let mut record = self.running.with_record(|it| it.clone());
+        interrupt_running_attempt(&mut record);
         if record.state == RequestState::Running {
             record.state = RequestState::Cancelled;
             record

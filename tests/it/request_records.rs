@@ -102,7 +102,8 @@ async fn a_request_is_cancelled_by_the_owner_or_its_client_but_not_by_another_ac
         assert_eq!(cancel.await.unwrap().status(), expected);
     }
     assert_eq!(response.await.unwrap().unwrap().status(), 400);
-    wait_for(&setup, "ended", |it| it["state"] == "cancelled").await;
+    let record = wait_for(&setup, "ended", |it| it["state"] == "cancelled").await;
+    assert_eq!(record["attempts"][0]["outcome"], "interrupted");
     let _chunks = script_endless_answer(&setup.mock).await;
     drop(
         chat(&setup, &ann, "b", &with(hello(CHAT), json!({ "stream": true })))
@@ -146,5 +147,30 @@ async fn records_are_paged_and_survive_a_restart_but_not_their_account() {
     *request.method_mut() = reqwest::Method::DELETE;
     assert_eq!(client.execute(request).await.unwrap().status(), 200);
     assert_eq!(ids(&list(&setup, owner, "").await), ["b"]);
+    setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_id_that_two_accounts_use_cancels_nothing_without_the_account() {
+    let setup = scripted_node(false, |_| ()).await;
+    let mut responses = Vec::new();
+    for name in ["ann", "bob"] {
+        setup.mock.script(Script::Hang);
+        let key = create_key(&setup, name).await;
+        responses.push(tokio::spawn(chat(&setup, &key, "same", &hello(CHAT)).send()));
+    }
+    let both_run = async {
+        while list(&setup, setup.client.token(), "").await["running"][1].is_null() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), both_run).await.unwrap();
+    for (query, expected) in [("", 409), ("?account=ann", 200), ("?account=bob", 200)] {
+        let cancel = setup.request(&format!("/api/v1/requests/same/cancel{query}")).send();
+        assert_eq!(cancel.await.unwrap().status(), expected);
+    }
+    for response in responses {
+        assert_eq!(response.await.unwrap().unwrap().status(), 400);
+    }
     setup.node.shutdown().await;
 }

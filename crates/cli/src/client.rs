@@ -143,6 +143,19 @@ impl NodeClient {
         require_ok(self.send_to_url(Method::GET, url, None, REQUEST_TIMEOUT).await?)
     }
 
+    /// Sends a POST request without a body.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or the status is not 200.
+    pub(crate) async fn post_with_query(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<Value, CliError> {
+        let url = self.api_url(path, query);
+        require_ok(self.send_to_url(Method::POST, url, None, REQUEST_TIMEOUT).await?)
+    }
+
     /// Returns the raw body of a GET request to `path`, which is relative to the base URL, not to `/api/v1`.
     ///
     /// # Errors

@@ -60,7 +60,8 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if let Some(id) = args.id.as_ref().filter(|_| args.cancel) {
-        let response = client.post(&["requests", id, "cancel"], &json!({})).await?;
+        let query = Vec::from_iter(args.account.clone().map(|it| ("account", it)));
+        let response = client.post_with_query(&["requests", id, "cancel"], &query).await?;
         return output.print(&response, |_| format!("Request {id} is cancelled.\n"));
     }
     if args.follow {
@@ -160,7 +161,9 @@ fn table_row(record: &RequestRecord) -> Vec<String> {
         format_state(record),
         record.prompt_tokens.to_string(),
         or_dash(record.cached_tokens.map(|it| it.to_string())),
-        record.completion_tokens.to_string(),
+        or_dash(
+            (record.state != RequestState::Running).then(|| record.completion_tokens.to_string()),
+        ),
         format_ms(record.times.total_ms()),
     ]
 }

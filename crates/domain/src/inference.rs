@@ -541,8 +541,15 @@ impl GenerationResult {
         }
     }
 
-    /// Speed after the first token; see [`tokens_per_second`].
+    /// Speed after the first token; see [`tokens_per_second`]. `None` for a provider's answer that came in one piece.
     pub fn tokens_per_second(&self) -> Option<f64> {
+        if self
+            .forwarded
+            .as_ref()
+            .is_some_and(|it| matches!(it.withheld, Some(Withheld::Response(_))))
+        {
+            return None;
+        }
         tokens_per_second(
             self.completion_tokens,
             self.duration.saturating_sub(self.time_to_first_token),

@@ -16,6 +16,9 @@ const MESSAGE_BYTES_MAX: usize = 600;
 /// Length in characters from which a part of an error message that is also in the conversation counts as a quotation.
 const QUOTE_CHARS_MIN: usize = 16;
 
+/// Outcome of an attempt that has not ended.
+pub const RUNNING: &str = "running";
+
 /// The stage that a running request is in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -108,7 +111,7 @@ pub struct RecordedAttempt {
     pub backend: String,
     /// Model that it was asked for; null for its default.
     pub model: Option<String>,
-    /// `ok`, or the class of the error, such as `timeout`.
+    /// `ok`, `running`, `interrupted`, or the class of the error, such as `timeout`.
     pub outcome: String,
     /// The backend's own error. Only the node's owner gets it, since it may have addresses and paths.
     pub error: Option<String>,
@@ -131,11 +134,13 @@ pub struct RequestRecord {
     pub kind: String,
     /// The model that answered; otherwise the requested one, if any.
     pub model: Option<String>,
+    /// The name that the client asked for, if the model that answered has another.
+    pub requested_model: Option<String>,
     /// Whether it has ended, and how.
     pub state: RequestState,
     /// The current phase, or the last one of a request that did not succeed.
     pub phase: Phase,
-    /// Class of the error, such as `busy`, `denied` or `refused`.
+    /// Class of the error, such as `busy`, `denied`, `refused`, or `provider_401` for a provider's status.
     pub error_class: Option<String>,
     /// The error, or who cancelled the request.
     pub error: Option<String>,
@@ -181,7 +186,9 @@ impl RequestFilter {
             |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|it| it == value);
         is(&self.id, &record.id)
             && is(&self.account, &record.account)
-            && is(&self.model, record.model.as_deref().unwrap_or_default())
+            && [&record.model, &record.requested_model]
+                .iter()
+                .any(|it| is(&self.model, it.as_deref().unwrap_or_default()))
             && is(&self.conversation, &record.conversation)
             && self.state.is_none_or(|it| it == record.state)
     }
@@ -200,7 +207,7 @@ pub trait RequestObserver: Send + Sync {
     /// Ends the current phase, and begins `phase`.
     fn enter(&self, phase: Phase);
 
-    /// Adds a call of a backend.
+    /// Adds a call of a backend. An outcome other than [`RUNNING`] ends the call that is running.
     fn record_attempt(&self, attempt: RecordedAttempt);
 }
 
@@ -242,6 +249,9 @@ impl InferenceRequest {
     /// Shortens an error message to 600 bytes, and replaces with `...` each run of 16 characters or more that it shares with
     /// the conversation. Servers quote the input that they reject.
     pub fn without_quotations(&self, message: &str) -> String {
+        // Twice, since a server's JSON may hold that of the request.
+        let message =
+            unescape(&unescape(&message[..message.floor_char_boundary(16 * MESSAGE_BYTES_MAX)]));
         let message = &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)];
         let windows = || {
             let boundaries = || message.char_indices().map(|it| it.0).chain([message.len()]);
@@ -251,7 +261,11 @@ impl InferenceRequest {
             return String::new();
         };
         let mut is_found = vec![false; searcher.patterns_len()];
-        for text in self.texts() {
+        let descriptions =
+            self.tools.iter().flat_map(|it| &it.tools).filter_map(|it| it.description.as_deref());
+        for text in self.texts().chain(descriptions) {
+            // Source code and arguments have escapes of their own.
+            let text = &unescape(&unescape(text));
             searcher
                 .find_overlapping_iter(text)
                 .for_each(|it| is_found[it.pattern().as_usize()] = true);
@@ -267,6 +281,30 @@ impl InferenceRequest {
     }
 }
 
+/// Resolves the escapes of JSON and Python strings in `text`. A backslash that begins none stays.
+fn unescape(mut text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    while let Some((before, rest)) = text.split_once('\\') {
+        plain.push_str(before);
+        let unit =
+            |at: usize| u16::from_str_radix(rest.get(at..)?.strip_prefix('u')?.get(..4)?, 16).ok();
+        let second = unit(6).filter(|_| rest.get(5..6) == Some("\\"));
+        let decoded =
+            unit(0).and_then(|it| char::decode_utf16([it].into_iter().chain(second)).next()?.ok());
+        let (ch, length) = match (decoded, rest.bytes().next()) {
+            (Some(ch), _) => (ch, 6 * ch.len_utf16() - 1),
+            (_, Some(b'n')) => ('\n', 1),
+            (_, Some(b'r')) => ('\r', 1),
+            (_, Some(b't')) => ('\t', 1),
+            (_, Some(byte @ (b'"' | b'\'' | b'/' | b'\\'))) => (char::from(byte), 1),
+            _ => ('\\', 0),
+        };
+        plain.push(ch);
+        text = &rest[length..];
+    }
+    plain + text
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -277,13 +315,16 @@ mod tests {
     proptest! {
         #[test]
         fn an_error_keeps_its_own_words_and_none_of_the_prompt(
-            prompt in "[a-z\u{e9}\u{5b57}]{40,90}", start in 0..20_usize, length in 16..20_usize,
+            prompt in "[a-z\n\u{e9}\u{5b57}\u{1f600}]{40,90}", start in 0..20_usize, length in 16..20_usize,
         ) {
             let quoted: String = prompt.chars().skip(start).take(length).collect();
             let raw = RawInferenceRequest { task: Task::from_prompt(prompt), ..Default::default() };
             let request = raw.validate(&RequestLimits::default())?;
             prop_assert_eq!(request.without_quotations(&format!("BAD '{quoted}' HERE")), "BAD '...' HERE");
             prop_assert_eq!(request.without_quotations(&quoted), "...");
+            let escaped: String = quoted.encode_utf16().map(|it| format!("\\u{it:04x}")).collect();
+            prop_assert_eq!(request.without_quotations(&escaped), "...");
+            prop_assert_eq!(request.without_quotations(&serde_json::to_string(&quoted)?), "\"...\"");
             prop_assert_eq!(request.without_quotations("CUDA: OUT OF MEMORY"), "CUDA: OUT OF MEMORY");
         }
     }

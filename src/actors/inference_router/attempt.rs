@@ -18,7 +18,7 @@ use bizra_domain::inference::{
     InferenceError, InferenceRequest, Tier, TimeoutStage, estimate,
 };
 use bizra_domain::ledger::{UsageCounters, client_storage_id};
-use bizra_domain::request_record::{Observer, Phase};
+use bizra_domain::request_record::{Observer, Phase, RUNNING};
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
 use bizra_proof::answer::EgressRecord;
@@ -600,6 +600,7 @@ impl<'r> FailoverRunner<'r> {
             let (started_at, sent_tokens) =
                 (Instant::now(), self.history.transcript.sent_prefix().tokens);
             let span = trace::backend_attempt_span(backend.addr.name(), request);
+            request.record_attempt(backend.addr.name(), RUNNING, None);
             let answer = self
                 .call_backend_once(
                     backend_index,

@@ -1,6 +1,8 @@
 //! Starts and completes the record of a request.
 
-use bizra_domain::inference::{InferenceError, InferenceRequest};
+use std::time::Duration;
+
+use bizra_domain::inference::{InferenceError, InferenceRequest, tokens_per_second};
 use bizra_domain::ledger::account_from_client_storage_id;
 use bizra_domain::rate::ClientIdentity;
 use bizra_domain::request_record::RequestState;
@@ -70,18 +72,33 @@ impl GenerationJob {
             record.error = text;
             if let Some(error) = error.filter(|_| record.state == RequestState::Running) {
                 record.state = RequestState::Failed;
-                record.error_class = Some(error_label(error).to_owned());
+                record.error_class = Some(match error {
+                    InferenceError::Provider(error) => format!("provider_{}", error.status),
+                    error => error_label(error).to_owned(),
+                });
             }
-            let Some(Ok(SignedAnswer { generated, envelope, .. })) = outcome else { return };
-            record.state = RequestState::Ok;
-            record.model = Some(generated.model.clone());
+            let answer = outcome.and_then(|it| it.as_ref().ok());
+            if let Some(answer) = answer {
+                record.state = RequestState::Ok;
+                record.envelope_id = Some(answer.envelope.summary.id.to_string());
+            }
+            // An answer that the gates refuse is charged too.
+            let refused = self.generated.as_ref().map(|it| &it.1);
+            let Some(generated) = answer.map(|it| &it.generated).or(refused) else { return };
+            record.requested_model =
+                record.model.replace(generated.model.clone()).filter(|it| *it != generated.model);
             record.prompt_tokens = generated.prompt_tokens;
             record.cached_tokens = generated.cached_tokens;
             record.completion_tokens = generated.completion_tokens;
-            record.tokens_per_second =
-                generated.tokens_per_second().map(|it| (it * 10.0).round() / 10.0);
             record.cost_nanousd = generated.cost.as_ref().map(|it| it.nanousd);
-            record.envelope_id = Some(envelope.summary.id.to_string());
+            // Without the pauses for other requests and for restarts, which the backend's own duration has.
+            let decoding = Duration::from_secs_f64(
+                (record.times.decoding_ms + record.times.slow_client_ms) / 1e3,
+            );
+            let speed = generated
+                .tokens_per_second()
+                .and(tokens_per_second(generated.completion_tokens, decoding));
+            record.tokens_per_second = speed.map(|it| (it * 10.0).round() / 10.0);
         });
     }
 }
