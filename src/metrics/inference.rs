@@ -84,7 +84,7 @@ impl InferenceMetrics {
             Family::new_with_constructor(token_rate_histogram);
         registry.register(
             "tokens_per_second",
-            "Output tokens per second of backend time, per answer",
+            "Output tokens per second after the first token, per answer",
             tokens_per_second.clone(),
         );
         // A quarter of a millisecond to two seconds.
@@ -148,13 +148,9 @@ impl InferenceMeter {
         let ttft_seconds = stats.time_to_first_token.as_secs_f64();
         self.0.first_token_seconds.get_or_create(&label).observe(ttft_seconds);
         let seconds = stats.duration.as_secs_f64();
-        let decoding = stats.duration.saturating_sub(stats.time_to_first_token);
-        if let Some(rate) =
-            bizra_domain::inference::tokens_per_second(stats.output_tokens as usize, decoding)
-        {
-            self.0.tokens_per_second.get_or_create(&label).observe(rate);
-        }
         if seconds > ttft_seconds && stats.output_tokens > 1 {
+            let rate = (stats.output_tokens - 1) as f64 / (seconds - ttft_seconds);
+            self.0.tokens_per_second.get_or_create(&label).observe(rate);
             let seconds_per_token = (seconds - ttft_seconds) / (stats.output_tokens - 1) as f64;
             self.0.output_token_seconds.get_or_create(&label).observe(seconds_per_token);
         }

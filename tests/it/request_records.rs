@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::forwarding::{hello, with};
+use crate::live::Client;
 use crate::openai::mock::{Script, done, finish, script_endless_answer, text_chunk};
 use crate::support::scripted::{CHAT, ScriptedNode, body, scripted_node, user};
 use crate::translation::rejection;
@@ -117,7 +118,8 @@ async fn a_request_is_cancelled_by_the_owner_or_its_client_but_not_by_another_ac
 
 #[tokio::test]
 async fn records_are_paged_and_survive_a_restart_but_not_their_account() {
-    let setup = scripted_node(false, |_| ()).await;
+    let mut config = None;
+    let setup = scripted_node(false, |it| config = Some(it.clone())).await;
     let (ann, bob) = (create_key(&setup, "ann").await, create_key(&setup, "bob").await);
     let send = async |setup: &ScriptedNode, requests: &[(&String, &str)]| {
         for (key, id) in requests {
@@ -128,11 +130,9 @@ async fn records_are_paged_and_survive_a_restart_but_not_their_account() {
     send(&setup, &[(&ann, "a"), (&bob, "b"), (&ann, "c")]).await;
     setup.node.shutdown().await;
     drop(setup.node);
-    let data_dir = crate::live::config(setup.dir.path()).node.data_dir;
-    let mut restarted = scripted_node(false, |config| config.node.data_dir = data_dir).await;
-    restarted.client =
-        crate::live::Client::new(restarted.node.address(), setup.dir.path()).at_root();
-    let setup = restarted;
+    let node = bizra_omega::node::start(config.unwrap()).await.unwrap();
+    let client = Client::new(node.address(), setup.dir.path()).at_root();
+    let setup = ScriptedNode { node, client, ..setup };
     send(&setup, &[(&ann, "d")]).await;
     let first = list(&setup, &ann, "limit=2").await;
     let second = list(&setup, &ann, &format!("limit=2&before={}", first["next"])).await;

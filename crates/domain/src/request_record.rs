@@ -93,12 +93,12 @@ impl PhaseTimes {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RequestState {
-    /// It is waiting or being answered.
+    /// Waiting or being answered.
     #[default]
     Running,
-    /// It was answered.
+    /// Answered.
     Ok,
-    /// It ended with an error.
+    /// Ended with an error.
     Failed,
     /// The client left, or somebody cancelled it.
     Cancelled,
