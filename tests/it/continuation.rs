@@ -161,6 +161,27 @@ async fn continued_structured_output_can_be_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn structured_output_with_contractions_can_be_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, client) = start_node_with_engine(dir.path()).await;
+    let schema =
+        json!({ "type": "array", "items": { "type": "string" }, "minItems": 2, "maxItems": 2 });
+    let format = json!({ "type": "json_schema", "json_schema": { "name": "a", "schema": schema } });
+    let mut has_contraction = false;
+    for seed in 5..=14 {
+        let body = json!({ "response_format": format, "seed": seed, "max_tokens": 100 });
+        let mut stream = Stream::open(&client, &body).await;
+        let envelope = stream.end().await.unwrap();
+        if stream.text.contains("'s ") {
+            has_contraction = true;
+            assert_accepted(&client, dir.path(), &envelope, &body, &["check"]).await;
+        }
+    }
+    assert!(has_contraction);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_engine_is_replaced_and_the_whole_answer_can_be_checked() {
     let dir = tempfile::tempdir().unwrap();
     let (node, client) = start_node_with_engine(dir.path()).await;

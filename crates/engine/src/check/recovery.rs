@@ -212,7 +212,16 @@ pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
     let text = raw.segments.concat().into_bytes();
     let mut tokenization = CandidateTokenization::default();
     for segment in &raw.segments {
-        tokenization.pending.extend(tokenize_answer_fragment(model, segment.as_bytes()).await?);
+        let mut tokens = tokenize_answer_fragment(model, segment.as_bytes()).await?;
+        // A recorded token must stay whole, or every later position is predicted from another context. Byte-level BPE
+        // joins the sentinel with the apostrophe of a contraction such as "'s", and so splits that token.
+        if raw.is_tokenized && tokens.len() != 1 {
+            let alone = model.tokenize(segment).await?;
+            if matches!(&alone[..], [token] if token.bytes == segment.as_bytes()) {
+                tokens = alone;
+            }
+        }
+        tokenization.pending.extend(tokens);
     }
     tokenization.pending.reverse();
     let end = match raw.end {
