@@ -18,6 +18,7 @@ use subtle::ConstantTimeEq;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
+use crate::http::app::AppState;
 use crate::http::error::ApiError;
 use crate::http::proxies::has_proxy_header;
 use crate::http::request_id::random_bytes;
@@ -85,6 +86,18 @@ pub(super) fn require_owner(client: ClientIdentity) -> Result<(), ApiError> {
             "API keys are only valid for inference; this operation requires the node's token",
         )),
     }
+}
+
+/// Returns the id under which the data of `client` is stored.
+///
+/// # Errors
+/// 401 for a guest, or a client without such an id.
+pub(super) fn require_storage_id(
+    app: &AppState,
+    client: ClientIdentity,
+) -> Result<String, ApiError> {
+    let id = app.handles.accounts.lock_key_registry().storage_id(client);
+    id.filter(|_| client != ClientIdentity::Anonymous).ok_or_else(guest_not_allowed_error)
 }
 
 pub(super) fn guest_not_allowed_error() -> ApiError {

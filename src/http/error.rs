@@ -283,6 +283,12 @@ pub(super) fn bad_request_at_json_path(
     ApiError::bad_request(code, message).with_details(format!("$.{field_path}"))
 }
 
+/// Returns the error for data that the store cannot read or write. `reason` is only logged.
+pub(super) fn store_error(reason: String) -> ApiError {
+    ApiError::unavailable("STORE_UNAVAILABLE", "the store is temporarily unavailable")
+        .with_log_reason(reason)
+}
+
 /// Creates a 400 `INVALID_FIELD` error for the field at `json_path`.
 pub(super) fn invalid_field(
     json_path: impl std::fmt::Display,

@@ -36,10 +36,10 @@ use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::bundle::{bundle_from_log_entry, with_inclusion_proof};
 use crate::http::envelope::{erase_from_store, erase_prompt_cache, find_log_entry};
 use crate::http::envelope_search::{CURSOR_MAX, run_search};
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, store_error};
 use crate::http::ledger::managed_account;
 use crate::http::preferences::load_preferences;
-use crate::http::request_records::{PAGE_MAX, store_error};
+use crate::http::request_records::PAGE_MAX;
 use crate::http::router::{
     AccessClass, CALLER, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group,
 };

@@ -12,8 +12,9 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::auth::guest_not_allowed_error;
-use crate::http::error::ApiError;
+use crate::http::auth::require_storage_id;
+use crate::http::error::{ApiError, store_error};
+use crate::http::pagination::validate_page_size;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::request_records::RecordScope;
 
@@ -71,16 +72,7 @@ fn scope_of(app: &AppState, client: ClientIdentity) -> Result<RecordScope, ApiEr
     if client.is_owner() {
         return Ok(RecordScope::All);
     }
-    let id = app.handles.accounts.lock_key_registry().storage_id(client);
-    id.filter(|_| client != ClientIdentity::Anonymous)
-        .map(RecordScope::Account)
-        .ok_or_else(guest_not_allowed_error)
-}
-
-/// Returns the error for records that cannot be read or written. `reason` is only logged.
-pub(super) fn store_error(reason: String) -> ApiError {
-    ApiError::unavailable("STORE_UNAVAILABLE", "the store is temporarily unavailable")
-        .with_log_reason(reason)
+    require_storage_id(app, client).map(RecordScope::Account)
 }
 
 /// Lists running and ended inference requests.
@@ -95,13 +87,7 @@ async fn list_requests(
     query: Result<Query<RequestQuery>, QueryRejection>,
 ) -> Result<Json<RequestPage>, ApiError> {
     let RequestQuery { id, account, model, conversation, state, before, limit } = query?.0;
-    let limit = limit.unwrap_or(50);
-    if !(1..=PAGE_MAX).contains(&limit) {
-        return Err(ApiError::bad_request(
-            "OUT_OF_RANGE",
-            format!("limit must be 1 to {PAGE_MAX}"),
-        ));
-    }
+    let limit = validate_page_size(limit, PAGE_MAX)?;
     let filter = Box::new(RequestFilter { id, account, model, conversation, state });
     let page =
         app.handles.request_records.list(deadline, scope_of(&app, client)?, filter, before, limit);

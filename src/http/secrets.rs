@@ -10,9 +10,9 @@ use hyper::StatusCode;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::auth::guest_not_allowed_error;
+use crate::http::auth::require_storage_id;
 use crate::http::body::JsonBody;
-use crate::http::error::{ApiError, invalid_field};
+use crate::http::error::{ApiError, invalid_field, store_error};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::secrets::{SecretsError, SecretsOwner};
 
@@ -33,20 +33,14 @@ impl From<SecretsError> for ApiError {
             SecretsError::DiskFull(error) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", error)
             }
-            SecretsError::Unavailable(error) => {
-                Self::unavailable("STORE_UNAVAILABLE", "the store is temporarily unavailable")
-                    .with_log_reason(error)
-            }
+            SecretsError::Unavailable(error) => store_error(error),
             error => Self::new(StatusCode::NOT_FOUND, "SECRET_UNKNOWN", error.to_string()),
         }
     }
 }
 
 fn owner_of(app: &AppState, client: ClientIdentity) -> Result<SecretsOwner, ApiError> {
-    let id = app.handles.accounts.lock_key_registry().storage_id(client);
-    id.filter(|_| client != ClientIdentity::Anonymous)
-        .map(SecretsOwner)
-        .ok_or_else(guest_not_allowed_error)
+    require_storage_id(app, client).map(SecretsOwner)
 }
 
 /// Lists the caller's private files and variables.

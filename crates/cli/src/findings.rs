@@ -2,7 +2,6 @@
 
 use bizra_api::findings::{FindingList, LastFailureTimeline, SilenceRequest};
 use bizra_hunter::{AnomalyAlert, MonitoredMetric};
-use bizra_os::clock;
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
@@ -10,7 +9,7 @@ use serde_json::Value;
 
 use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
-use crate::show;
+use crate::show::{self, format_time_ago};
 
 #[derive(Debug, Args)]
 pub(super) struct FindingsArgs {
@@ -103,10 +102,6 @@ fn alert_to_table_rows(alert: &AnomalyAlert, node_url: &str) -> Vec<Vec<String>>
         ("  see", Some(format!("{node_url}{}", alert.link))),
     ];
     rows.into_iter().filter_map(|(name, text)| Some(vec![name.to_owned(), text?])).collect()
-}
-
-fn format_time_ago(at_ms: u64) -> String {
-    show::format_seconds((clock::now_unsigned_ms().saturating_sub(at_ms) / 1000) as f64) + " ago"
 }
 
 pub(super) async fn print_failure_timeline(

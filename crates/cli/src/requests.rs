@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bizra_api::requests::RequestPage;
 use bizra_domain::request_record::{Phase, RequestRecord, RequestState};
-use bizra_os::clock;
 use bizra_terminal::error::CliError;
 use clap::Args;
 use serde_json::{Value, json};
@@ -125,7 +124,7 @@ fn format_ms(time_ms: f64) -> String {
 }
 
 fn format_start(record: &RequestRecord) -> String {
-    show::format_seconds(((clock::now_ms() - record.started_ms).max(0) / 1000) as f64) + " ago"
+    show::format_time_ago(record.started_ms.cast_unsigned())
 }
 
 const fn phase_name(phase: Phase) -> &'static str {

@@ -11,6 +11,7 @@ use bizra_api::identity::KeystoreResponse;
 use bizra_api::inference::{DiscoveredModel, DiscoveredModelList, GeneratedAnswer};
 use bizra_gates::profile::GateProfile;
 use bizra_gates::score::ScoreSource;
+use bizra_os::clock;
 use bizra_terminal::printable;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -315,6 +316,11 @@ pub(super) fn format_json_for_terminal(value: &Value) -> String {
         other => other.to_string(),
     };
     printable::escape_line(&text)
+}
+
+/// Formats the time since `at_ms`, in milliseconds since the Unix epoch.
+pub(super) fn format_time_ago(at_ms: u64) -> String {
+    format_seconds((clock::now_unsigned_ms().saturating_sub(at_ms) / 1000) as f64) + " ago"
 }
 
 /// Formats a duration in seconds with the unit s, m, h or d.
