@@ -1,5 +1,6 @@
 //! Reads a provider's events or response, and decides which events can be sent before the gates have run.
 
+use std::borrow::Cow;
 use std::collections::{HashSet, VecDeque};
 use std::mem::take;
 
@@ -9,6 +10,52 @@ use super::{AnswerSummary, Event, EventKind, Output, Part, StopReason, Withheld,
 use crate::error::ProviderError;
 use crate::tool_calls::{ClientToolCall, ToolCallAccumulator, ToolCallDelta};
 use crate::{Api, type_of};
+
+/// Query parameters that sign a link to a file in S3, Google Cloud Storage or Azure.
+const URL_SIGNING_PARAMETERS: [&str; 8] = [
+    "X-Amz-Credential=",
+    "X-Amz-Security-Token=",
+    "X-Amz-Signature=",
+    "AWSAccessKeyId=",
+    "X-Goog-Credential=",
+    "X-Goog-Signature=",
+    "Signature=",
+    "sig=",
+];
+
+/// Domains of such links.
+const STORAGE_DOMAINS: [&str; 5] = [
+    ".amazonaws.com",
+    ".blob.core.windows.net",
+    ".oaiusercontent.com",
+    ".r2.cloudflarestorage.com",
+    "storage.googleapis.com",
+];
+
+/// Removes the signatures of links to stored files. A hosted tool returns its files that way, and the gates would take
+/// them for leaks.
+fn without_url_signatures(text: &str) -> Cow<'_, str> {
+    let is_signing = |parameter: &str| {
+        URL_SIGNING_PARAMETERS
+            .iter()
+            .any(|it| parameter.get(..it.len()).is_some_and(|name| name.eq_ignore_ascii_case(it)))
+    };
+    let without_signature = |word: &str| {
+        let host = word.split_once("https://")?.1.split(['/', '?', '#']).next()?;
+        let (path, query) =
+            word.split_once('?').filter(|_| STORAGE_DOMAINS.iter().any(|it| host.ends_with(it)))?;
+        let kept: Vec<_> = query.split('&').filter(|it| !is_signing(it)).collect();
+        Some(format!("{path}?{}", kept.join("&")))
+    };
+    if !STORAGE_DOMAINS.iter().any(|it| text.contains(it)) {
+        return text.into();
+    }
+    let words = text.split_inclusive(|it: char| it.is_whitespace() || "\"'<>()".contains(it));
+    words
+        .map(|it| without_signature(it).map_or(Cow::Borrowed(it), |it| (it + " ").into()))
+        .collect::<String>()
+        .into()
+}
 
 /// Reason why an answer cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -546,6 +593,7 @@ impl AnswerReader {
                 Part::Text(text) if !self.text.contains(text.as_str()) => text,
                 _ => return,
             };
+            let text = &*without_url_signatures(text);
             lines.extend([text, "\n"]);
             if self.other_texts.insert(text.to_owned()) {
                 self.summary.other_text.extend([text, "\n"]);

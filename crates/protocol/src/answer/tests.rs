@@ -103,6 +103,19 @@ fn a_client_gets_only_the_arguments_that_the_gates_see() {
 }
 
 #[test]
+fn the_gates_see_a_link_without_its_signature_and_the_client_with_it() {
+    let link = "see https://a.s3.amazonaws.com/b?X-Amz-Credential=one%2F1&size=9&x-amz-signature=two https://a.example/?sig=three";
+    let item = json!({ "type": "image_generation_call", "url": link });
+    let events = [json!({ "type": "response.completed", "response": { "output": [item] } })];
+    let (_, late, summary) = forward(Api::Responses, &events).unwrap();
+    assert!(json!(late).to_string().contains(link));
+    assert_eq!(
+        summary.other_text,
+        "see https://a.s3.amazonaws.com/b?size=9 https://a.example/?sig=three\n"
+    );
+}
+
+#[test]
 fn the_type_of_a_call_decides_which_fields_are_its_name_and_arguments() {
     let function = |name: &str, arguments: &str| json!({ "name": name, "arguments": arguments });
     for (mut answer, expected) in [
