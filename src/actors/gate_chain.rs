@@ -60,8 +60,7 @@ impl Actor for GateChainActor {
             GateChainMsg::Constitution { reply } => reply.send(self.gates.constitution()),
             GateChainMsg::Check { profile, inputs, reply } => {
                 let evaluator = chain.gates.evaluator(profile, GateContext::default());
-                // Prompts and answers are always spawned, so that they are checked concurrently.
-                let is_inline = profile == GateProfile::Check && evaluator.is_small_batch(&inputs);
+                let is_inline = evaluator.is_small_batch(&inputs);
                 let check = async move {
                     let receipts = evaluator.run_gates_on_batch(inputs).await;
                     GateBatchResult { constitution: Arc::clone(evaluator.constitution()), receipts }

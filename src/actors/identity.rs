@@ -22,6 +22,9 @@ pub const NAME: &str = "identity";
 /// and blocks no thread for long.
 const ITEMS_PER_TASK: usize = 8;
 
+/// Size in bytes up to which a single message, such as that of an envelope, is signed without a task of its own.
+const INLINE_BYTES_MAX: usize = 16 << 10;
+
 /// Actor that signs, verifies and manages the node's identity keys.
 #[derive(Clone, Debug)]
 pub struct IdentityActor {
@@ -52,6 +55,10 @@ impl Actor for IdentityActor {
         match message {
             IdentityMsg::Sign { messages, reply, .. } if messages.len() > BATCH_MAX => {
                 reply.send(Err(IdentityError::Batch { max: BATCH_MAX }));
+            }
+            IdentityMsg::Sign { key_use: purpose, messages, reply } if matches!(&messages[..], [only] if only.len() <= INLINE_BYTES_MAX) =>
+            {
+                sign(&self.keystore, purpose, messages, reply).await;
             }
             IdentityMsg::Sign { key_use: purpose, messages, reply } => {
                 let keystore = Arc::clone(&self.keystore);
