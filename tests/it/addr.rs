@@ -254,7 +254,7 @@ async fn external_kills_do_not_mark_a_message_as_poison() {
     assert_eq!(sleep_call.await.unwrap(), Ok(()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn admitted_calls_are_not_rejected_when_the_actor_dies() {
     let settings = settings();
     let journal = Journal::default();
