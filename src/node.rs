@@ -363,10 +363,11 @@ async fn start_actors<T>(
     };
     let (secrets_child, secrets) = specs.actor_spec(secrets::NAME, move || secrets_actor.clone());
 
-    let tracker = RequestTracker::default();
+    let tracker = RequestTracker::new(config.requests.on_loop);
     let records_actor = request_records::RequestRecordsActor {
         store: Arc::clone(&store),
         tracker: tracker.clone(),
+        config: config.requests,
     };
     let (records_child, request_records) =
         specs.actor_spec(request_records::NAME, move || records_actor.clone());
@@ -381,7 +382,7 @@ async fn start_actors<T>(
     )
     .with_first_backend_queue(edge_load)
     .with_secrets(secrets.clone())
-    .with_tracker(tracker)
+    .with_tracker(tracker.clone())
     .with_store_and_accounts(&store, &accounts);
     let (router_child, inference) =
         specs.actor_spec(inference_router::NAME, move || router_actor.clone());
@@ -512,6 +513,7 @@ async fn start_actors<T>(
             gossip: gossip.clone(),
             consensus: consensus.clone(),
             ledger: ledger.clone(),
+            requests: request_records.clone(),
         },
         interval_ms: config.hunter.interval_ms,
         store: Arc::clone(&store),
@@ -560,6 +562,7 @@ async fn start_actors<T>(
         preferences,
         secrets,
         request_records,
+        request_tracker: tracker,
         agents,
         pattern_memory,
         events: events.clone(),

@@ -5,6 +5,7 @@
 //! all spans form a trace with OpenTelemetry attribute names; see `adapters::otlp`.
 
 use bizra_domain::inference::{GenerationResult, InferenceRequest};
+use bizra_domain::request_record::RequestRecord;
 use hyper::HeaderMap;
 use tracing::Span;
 
@@ -46,6 +47,14 @@ pub(crate) fn message_span(caller: Span, actor: &str, kind: &'static str) -> Spa
     #[cfg(feature = "otlp")]
     otel::set_message_attributes(&span, actor, kind);
     span
+}
+
+/// Adds the record of an inference request to the span in which the router handles it.
+pub fn record_request(span: &Span, record: &RequestRecord) {
+    #[cfg(not(feature = "otlp"))]
+    let _ = (span, record);
+    #[cfg(feature = "otlp")]
+    otel::record_request(span, record);
 }
 
 /// Creates the span of one attempt on a backend.

@@ -14,6 +14,7 @@ import { Models } from "./models.js";
 import { OwnAccount } from "./own-account.js";
 import { ProofDialog } from "./proof.js";
 import { Providers } from "./providers.js";
+import { Requests } from "./requests.js";
 import { Chat } from "./talk.js";
 import { Usage } from "./usage.js";
 import { StatusDot } from "./words.js";
@@ -25,6 +26,7 @@ const VIEWS = {
   models: { title: "Models", component: Models, roles: ["owner"] },
   providers: { title: "Providers", component: Providers, roles: ["owner"] },
   keys: { title: "API keys", component: Keys, roles: ["owner"] },
+  requests: { title: "Requests", component: Requests, roles: ["owner", "account"] },
   usage: { title: "Usage", component: Usage, roles: ["owner", "account"] },
   envelopes: { title: "Envelopes", component: Envelopes, roles: ["owner", "account"] },
   account: { title: "Account", component: OwnAccount, roles: ["account"] },

@@ -5,7 +5,7 @@
 //
 // Messages form a tree, so that an edit loses nothing: each has the index of its `parent`, and `leaf` is the index of the
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
-// `calls`, `proof`, `error`, `isRejected`, `isRunning` or `isStopped`, and has the `system` prompt, `tools` and `options` of its request.
+// `calls`, `proof`, `error`, `isRejected`, `isRunning`, `wait` or `isStopped`, and has the `system` prompt, `tools` and `options` of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
 import { NodeError, account, sendInteractive, hasSignedOut, createStore } from "./node.js";
 import { download } from "./words.js";
@@ -98,7 +98,7 @@ export function refresh(chat, summaries) {
 }
 
 function contentOf({ title, settings, messages, leaf }) {
-  const stored = ({ role, text, parent, envelope_id, isRunning, ...metadata }) => (
+  const stored = ({ role, text, parent, envelope_id, isRunning, wait, ...metadata }) => (
     { role, text: text.toWellFormed(), parent, envelope_id, metadata: isRunning ? { ...metadata, isStopped: true } : metadata }
   );
   return { title, messages: messages.map(stored), metadata: { settings, leaf } };

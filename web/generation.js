@@ -64,10 +64,15 @@ async function stream(chat, at, signal) {
     timer = null;
     changeMessage(chat, at, answer);
   };
+  const showWait = (wait) => {
+    answer.wait = wait;
+    flush();
+  };
   try {
-    for await (const chunk of readSseEvents(response)) {
+    for await (const chunk of readSseEvents(response, showWait)) {
       if (chunk.error) throw new NodeError(response.status, chunk);
       const { content, reasoning_content: reasoning, tool_calls: calls } = chunk.choices[0]?.delta ?? {};
+      if (content || reasoning) answer.wait = undefined;
       if (content) answer.text += content;
       if (reasoning) answer.reasoning = (answer.reasoning ?? "") + reasoning;
       // The node sends each tool call whole, in a single chunk.
@@ -76,7 +81,7 @@ async function stream(chat, at, signal) {
       timer ??= setTimeout(flush, UPDATE_INTERVAL_MS);
     }
   } finally {
-    flush();
+    showWait(undefined);
   }
   if (!answer.proof) throw new NodeError(0, { error: "The answer was interrupted." });
 }

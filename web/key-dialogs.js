@@ -11,6 +11,9 @@ const NO_LIMITS = {
   tokens_per_day: null,
   usd_per_day: null,
   usd_per_month: null,
+  tokens_per_conversation: null,
+  usd_per_conversation: null,
+  on_loop: null,
   requests_per_minute: null,
   expires: null,
   fallback_model: null,
@@ -82,6 +85,7 @@ export function KeyForm({ existing, parent, taken, show }) {
   const listedId = (peer) => (limits.allowed_members?.includes(peer.peer_id) ? peer.peer_id : peer.node_id);
   const memberNames = new Map([...(limits.allowed_members ?? []).map((id) => [id, id]), ...peers.map((it) => [listedId(it), it.name])]);
   const [fallback, setFallback] = useState(limits.fallback_model ?? "");
+  const [onLoop, setOnLoop] = useState(limits.on_loop ?? "");
   const expiryDate = limits.expires ? localDate(limits.expires) : "";
   const unset = parent ? "As the account" : "No limit";
 
@@ -93,6 +97,9 @@ export function KeyForm({ existing, parent, taken, show }) {
       tokens_per_day: number("tokens_per_day"),
       usd_per_day: number("usd_per_day"),
       usd_per_month: number("usd_per_month"),
+      tokens_per_conversation: number("tokens_per_conversation"),
+      usd_per_conversation: number("usd_per_conversation"),
+      on_loop: form.get("on_loop") || null,
       requests_per_minute: number("requests_per_minute"),
       allowed_members: members,
       never_external: form.has("never_external"),
@@ -131,6 +138,19 @@ export function KeyForm({ existing, parent, taken, show }) {
     </fieldset>
     <details>
       <summary>More options</summary>
+      <div class="fields">
+        <${Field} label="Tokens per conversation">
+          <input name="tokens_per_conversation" type="number" min="0" max="1000000000000" placeholder=${unset} defaultValue=${limits.tokens_per_conversation ?? ""} />
+        <//>
+        <${Field} label="Dollars per conversation">
+          <input name="usd_per_conversation" type="number" min="0" max="1000000" step="any" placeholder=${unset} defaultValue=${limits.usd_per_conversation ?? ""} />
+        <//>
+        <${Field} label="An agent in a loop">
+          <select name="on_loop" value=${onLoop} onChange=${(event) => setOnLoop(event.target.value)}>
+            ${[["", "Default"], ["report", "Is reported"], ["next_model", "Changes model"], ["stop", "Is stopped"]].map(([value, name]) => html`<option value=${value}>${name}</option>`)}
+          </select>
+        <//>
+      </div>
       ${!parent && html`
         <div class="fields">
           <${Field} label="Fallback model" hint="Answers once the budget is spent">

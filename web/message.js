@@ -96,6 +96,7 @@ function Proof({ chat, at, message }) {
         ["Gates passed", gates.output?.passed.join?.(", ")],
         ["Preferences", proof.preferences?.text],
         ["Tokens", `${payload.prompt_tokens?.toLocaleString()} in the prompt, ${payload.completion_tokens?.toLocaleString()} generated`],
+        ["Cache miss", proof.cache_miss],
         ["Speed", `${proof.tokens_per_second.toFixed(0)} tokens/s, ${formatDuration(proof.duration_ms / 1000)}`],
       ]} />
       <p class="actions">
@@ -163,7 +164,7 @@ const UNFINISHED = { length: "The answer reached the token limit or the end of t
 
 function Answer(props) {
   const { chat, at, message, isLocked } = props;
-  const { text, reasoning, calls, proof, error, isRunning, isStopped, envelope_id: envelopeId } = message;
+  const { text, reasoning, calls, proof, error, isRunning, wait, isStopped, envelope_id: envelopeId } = message;
   const regenerate = () => {
     const { messages } = chat.get();
     generateAnswer(chat, branch(messages, at).findLast((index) => messages[index].role === "user"));
@@ -176,7 +177,7 @@ function Answer(props) {
     <span class="hidden">Answer: </span>
     ${reasoning && html`<${Disclosure} class="reasoning" summary=${html`<span class=${isThinking ? "waiting" : ""}>Reasoning</span>`}><${Markdown} text=${reasoning} /><//>`}
     <${Markdown} key="text" text=${text} />
-    ${isThinking && !reasoning && html`<p class="waiting">Thinking</p>`}
+    ${(wait || isThinking && !reasoning) && html`<p class="waiting" role="status">${wait ? wait[0].toUpperCase() + wait.slice(1) : "Waiting for the model"}</p>`}
     ${calls?.map((call) => html`<${ToolCall} call=${call} isRunning=${isRunning} />`)}
     ${proof?.memory && !calls && html`<${Sources} chat=${chat} at=${at} sources=${proof.memory.sources} text=${text} />`}
     ${error && html`<p class="problem" role="alert">${error}</p>`}

@@ -301,8 +301,8 @@ export async function sendInteractive(method, path, body, signal) {
   }
 }
 
-/** Yields the JSON of each server-sent event of a response, up to `[DONE]`. */
-export async function* readSseEvents(response) {
+/** Yields the JSON of each server-sent event of a response, up to `[DONE]`. `onComment` gets each comment that has a text. */
+export async function* readSseEvents(response, onComment) {
   // Not every browser can iterate over a stream with `for await`.
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -314,6 +314,7 @@ export async function* readSseEvents(response) {
     for (const line of lines) {
       if (line === "data: [DONE]") return;
       if (line.startsWith("data: ")) yield JSON.parse(line.slice(6));
+      else if (/^: ./.test(line)) onComment?.(line.slice(2));
     }
   }
 }

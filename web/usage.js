@@ -40,6 +40,8 @@ export const describeUsdLimits = (limits) => ["day", "month"].filter((it) => lim
 export const describeLimits = (limits) => [
   ["Models", limits.models.join(", ") || "all"],
   ["Cloud budget", describeUsdLimits(limits) || null],
+  ["Per conversation", [limits.tokens_per_conversation != null && `${formatCount(limits.tokens_per_conversation)} tokens`, limits.usd_per_conversation != null && formatUsd(limits.usd_per_conversation)].filter(Boolean).join(", ") || null],
+  ["In a loop", limits.on_loop?.replace("_", " ")],
   ["Rate limit", limits.requests_per_minute && `${formatCount(limits.requests_per_minute)} per minute`],
   ["Valid until", limits.expires && new Date(limits.expires).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })],
   ["Fallback model", limits.fallback_model],

@@ -35,7 +35,7 @@ use bizra_domain::ledger::{
     LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters, member_account_name,
 };
 use bizra_domain::rate::ClientIdentity;
-use bizra_domain::request_record::Phase;
+use bizra_domain::request_record::{Phase, PhaseTimes};
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
 use bizra_p2p::link::PeerRoutingEntry;
@@ -44,7 +44,7 @@ use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, SealError};
 use bizra_proof::question::Salt;
 use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc};
 use tracing::warn;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
@@ -61,7 +61,7 @@ use crate::actors::inference_router::pool::BackendPool;
 pub use crate::actors::inference_router::setup::{RoutingRules, RoutingSetup, ServerRules};
 use crate::messages::accounts::{ClientAccounts, PendingUsageCharge, TokenBudgetHold};
 use crate::messages::addr::{Addr, CallError, Deadline, run_unless_cancelled};
-use crate::messages::backend::{BackendMsg, QueueLoad, QueueStatus};
+use crate::messages::backend::{BackendMsg, QueueLoad, QueueTimeSender};
 use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::EventBus;
 use crate::messages::gate_chain::{GateBatchResult, GateChainMsg};
@@ -205,7 +205,7 @@ impl BackendAddr {
         deadline: Deadline,
         mut request: Box<InferenceRequest>,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
-        queue: Option<watch::Sender<QueueStatus>>,
+        queue: Option<QueueTimeSender>,
         generation_deadline: Deadline,
         timeouts: PeerInferenceTimeouts,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
@@ -282,7 +282,7 @@ struct GenerationJob {
 }
 
 impl GenerationJob {
-    /// Ends the job. That settles its budget and ends its record, before the caller can send another request or ask for it.
+    /// Ends the job. That settles its budget before the caller can send another request.
     fn into_id_and_events(self) -> (String, GenerationEndEventGuard) {
         (self.request_id, self.events)
     }
@@ -427,12 +427,17 @@ impl Actor for InferenceRouterActor {
                     }
                     let job = job_slot.get_or_insert_with(|| GenerationJob {
                         router: Arc::clone(&router),
-                        tracked: router.track(&tracker, &request_id, client, &mut request),
-                        events: GenerationEndEventGuard::publish_start(
-                            events,
-                            Some(router.meter.clone()),
-                            &request_id,
-                        ),
+                        tracked: {
+                            let requester =
+                                tracker.requester(&router.accounts.lock_key_registry(), client);
+                            tracker.track(
+                                &request_id,
+                                requester,
+                                &mut request,
+                                router.meter.clone(),
+                            )
+                        },
+                        events: GenerationEndEventGuard::publish_start(events, &request_id),
                         request_id,
                         client,
                         request,
@@ -449,22 +454,19 @@ impl Actor for InferenceRouterActor {
                     }
                     let router = Arc::clone(&job.router);
                     let running = Arc::clone(&job.tracked.running);
-                    let work = Box::pin(router.generate(job, progress, deadline));
-                    let work = record::run_until_cancelled(&running, work);
+                    let work = Box::pin(router.generate(job, progress.clone(), deadline));
+                    let work = record::run_until_cancelled(&running, progress, work);
                     let work = router.accounts.run_until_revoked(client, work);
                     let work = tokio::time::timeout_at(deadline.instant(), work);
                     let outcome = run_unless_cancelled(&mut reply, work).await;
                     let outcome = outcome.map(|it| it.unwrap_or(Err(InferenceError::Timeout)));
                     let Some(mut job) = job_slot.take() else { return };
-                    job.record_outcome(outcome.as_ref());
+                    let mut outcome =
+                        outcome.map(|it| it.map_err(|it| job.fall_back_after_repetition(it)));
+                    job.record_outcome(outcome.as_mut());
                     let (request_id, events) = job.into_id_and_events();
-                    let Some(mut outcome) = outcome else { return };
+                    let Some(outcome) = outcome else { return };
                     events.publish_outcome(&outcome);
-                    if let Ok(answer) = &mut outcome {
-                        answer.load_time = Duration::from_secs_f64(
-                            running.with_record(|it| it.times.loading_ms) / 1e3,
-                        );
-                    }
                     let redact = |error| {
                         redact_error_for_client(error, &request_id, client, &router.accounts)
                     };
@@ -543,6 +545,10 @@ impl RouterService {
         progress: Option<mpsc::Sender<GenerationProgress>>,
         deadline: Deadline,
     ) -> Result<SignedAnswer, InferenceError> {
+        if let Some(reason) = &job.tracked.refusal {
+            job.hold.iter().for_each(|it| it.mark_request_failed());
+            return Err(InferenceError::Stopped(reason.clone()));
+        }
         job.request.is_streamed = progress.is_some();
         if job.hold.is_none() {
             job.request.cache_salt = self.accounts.cache_salt(job.client);
@@ -632,7 +638,7 @@ impl RouterService {
         request.is_default_model |= request.model != hold.reservation.model;
         request.model.clone_from(&hold.reservation.model);
         // Rounded up, so that each choice gets a token even from the last of a budget.
-        request.max_tokens = hold.reservation.output_max.div_ceil(choice_count.max(1));
+        request.limit_max_tokens(hold.reservation.output_max.div_ceil(choice_count.max(1)));
         request.is_max_tokens_implicit &= !hold.reservation.is_budget_tight;
         if let Some(original) =
             request.original.as_mut().filter(|_| hold.reservation.is_budget_tight)
@@ -660,6 +666,7 @@ impl RouterService {
         request: &mut InferenceRequest,
         gate_inputs: Vec<(&'static str, GateInput)>,
         hold: &TokenBudgetHold,
+        tracked: &mut TrackedRequest,
         deadline: Deadline,
     ) -> Result<PlannedRequest, InferenceError> {
         let (started_at, timeout) = (Instant::now(), deadline.remaining());
@@ -680,7 +687,8 @@ impl RouterService {
             ConversationPrefixHash::from_request(request),
             deadline.capped_to_timeout(STEP_TIMEOUT),
         );
-        let route = self.plan_request(request, hold.client, conversation, step_deadline).await?;
+        let route =
+            self.plan_request(request, hold.client, conversation, tracked, step_deadline).await?;
         let cache = self.analysis_cache.for_account(request.cache_salt.as_deref());
         if let Some(input) = cache.unread_texts_gate_input(request) {
             let inputs = vec![("other_input", input)];
@@ -724,8 +732,14 @@ impl RouterService {
                 let seed = u32::from_le_bytes(random_bytes()?) >> 1;
                 history.default_seed = request.uses_random_sampling().then_some(seed.into());
                 slot.insert(
-                    self.run_input_gates_and_plan_route(request, gate_inputs, hold, deadline)
-                        .await?,
+                    self.run_input_gates_and_plan_route(
+                        request,
+                        gate_inputs,
+                        hold,
+                        &mut job.tracked,
+                        deadline,
+                    )
+                    .await?,
                 )
             }
         };
@@ -791,8 +805,7 @@ impl RouterService {
         if let Some(effective_sampling) = generated.sampling.take() {
             request.sampling = *effective_sampling;
         }
-        request.max_tokens =
-            request.max_tokens.min(history.affordable_tokens.unwrap_or(usize::MAX));
+        request.limit_max_tokens(history.affordable_tokens.unwrap_or(usize::MAX));
         generated.omit_uncarried(request);
         if generated.forwarded.is_none() {
             request.original = None;
@@ -898,9 +911,13 @@ impl RouterService {
             is_degraded,
             attempts: take(&mut history.attempts),
             fallbacks: planned.route.fallbacks(),
-            queue_time: history.queue_time,
-            load_time: Duration::ZERO,
+            // The record has these once it has ended.
+            times: PhaseTimes::default(),
+            tokens_per_second: None,
+            cache_miss: None,
             omitted_images: history.omitted_images,
+            hit_lowered_limit: request.is_max_tokens_lowered
+                && generated.completion_tokens >= request.max_tokens,
             generated: job.generated.take().ok_or(InferenceError::Cancelled)?.1,
             elapsed: planned.started_at.elapsed(),
             envelope,

@@ -1,4 +1,5 @@
-//! Actor that stores the records of inference requests, lists them, and cancels running requests.
+//! Actor that stores the records of inference requests, lists them, cancels running requests, and stops or limits
+//! conversations.
 //!
 //! A row's key is `SEQUENCE/OWNER`, so rows are in the order in which their requests ended, and those of other accounts
 //! are passed over without parsing.
@@ -7,8 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_api::requests::RequestPage;
+use bizra_config::RequestsConfig;
 use bizra_domain::ledger::account_from_client_storage_id;
 use bizra_domain::request_record::RequestFilter;
+use bizra_domain::request_record::conversations::{
+    ChangeError, ConversationChange, ConversationSummary,
+};
 use bizra_os::clock;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
 use tokio::sync::Mutex;
@@ -29,12 +34,6 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of intervals after which an idle node removes expired records: an hour.
 const IDLE_INTERVALS_MAX: u32 = 1800;
 
-/// Time for which a record is kept.
-const RETENTION: Duration = Duration::from_secs(30 * 86_400);
-
-/// Maximum number of records, each of which takes about 0.7 kB.
-const RECORDS_MAX: u64 = 100_000;
-
 /// Actor that owns the records of inference requests.
 #[derive(Clone, Debug)]
 pub struct RequestRecordsActor {
@@ -42,6 +41,8 @@ pub struct RequestRecordsActor {
     pub store: Arc<Store>,
     /// Source of the records.
     pub tracker: RequestTracker,
+    /// Retention limits.
+    pub config: RequestsConfig,
 }
 
 /// State of the actor.
@@ -57,11 +58,15 @@ fn key_prefix(sequence: u64) -> String {
 }
 
 impl RequestRecordsActor {
-    /// Stores the ended requests, and applies the retention limits. On failure they stay with the tracker.
+    /// Stores the ended requests and their conversations, and applies the retention limits. On failure they stay with the tracker.
     async fn store_ended_requests(&self) -> Result<(), StoreError> {
-        let (ended, dropped) = {
+        let expired_ms =
+            clock::now_unsigned_ms().saturating_sub(self.config.retention_days * 86_400_000);
+        let (ended, dropped, conversations) = {
             let mut requests = self.tracker.lock();
-            (requests.unstored.clone(), std::mem::take(&mut requests.dropped))
+            requests.conversations.remove_where(|_, it| it.updated_ms < expired_ms.cast_signed());
+            let conversations = requests.conversations.changes();
+            (requests.unstored.clone(), std::mem::take(&mut requests.dropped), conversations)
         };
         if dropped > 0 {
             warn!(
@@ -73,9 +78,16 @@ impl RequestRecordsActor {
         for it in &ended {
             batch.put(KeyValueTable::Requests, key_prefix(it.sequence) + &it.owner, &it.stored);
         }
-        let expired_ms = clock::now_unsigned_ms().saturating_sub(RETENTION.as_secs() * 1000);
-        batch.trim(KeyValueTable::Requests, key_prefix(expired_ms * 1000), RECORDS_MAX);
+        batch.trim(KeyValueTable::Requests, key_prefix(expired_ms * 1000), self.config.records_max);
+        for (id, conversation) in &conversations {
+            let (table, key) = (KeyValueTable::RequestConversations, format!("{id:016x}"));
+            match conversation {
+                Some(conversation) => batch.put(table, key, conversation),
+                None => batch.remove(table, key),
+            }
+        }
         self.store.write_rows(batch).await?;
+        self.tracker.lock().conversations.mark_stored();
         let last = ended.back().map_or(0, |it| it.sequence);
         self.tracker.lock().unstored.retain(|it| it.sequence > last);
         Ok(())
@@ -97,6 +109,24 @@ impl RequestRecordsActor {
         }
     }
 
+    /// Applies `change`, and cancels the running requests of a conversation that is stopped.
+    fn change_conversation(
+        &self,
+        scope: &RecordScope,
+        id: &str,
+        change: ConversationChange,
+    ) -> Result<ConversationSummary, ChangeError> {
+        let caller = if let RecordScope::Account(id) = scope { Some(&**id) } else { None };
+        let mut requests = self.tracker.lock();
+        let summary = requests.conversations.change(id, caller, change)?;
+        for running in requests.running.values().filter(|_| summary.is_stopped) {
+            if running.with_record(|it| it.conversation.as_ref() == Some(&summary.id)) {
+                running.cancel("this conversation was stopped");
+            }
+        }
+        Ok(summary)
+    }
+
     /// Builds a page from the tracker and the store. Blocking.
     fn read_page(
         &self,
@@ -110,8 +140,7 @@ impl RequestRecordsActor {
             (Vec::from_iter(requests.running.values().cloned()), requests.unstored.clone())
         };
         let running = running.iter().filter(|it| before.is_none() && scope.includes(&it.owner));
-        let running = running
-            .map(|it| StoredRecord { record: it.with_record(|it| it.clone()), client_error: None });
+        let running = running.map(|it| StoredRecord { record: it.to_record(), client_error: None });
         let running =
             running.map(|it| it.into_view(scope)).filter(|it| filter.matches(it)).collect();
         let before = before.unwrap_or(u64::MAX);
@@ -153,9 +182,16 @@ impl RequestRecordsActor {
 impl Actor for RequestRecordsActor {
     type Msg = RequestRecordsMsg;
     type State = RequestRecordsState;
-    const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<RequestRecordsState, ActorError> {
+        if !self.tracker.lock().has_loaded_conversations {
+            let read =
+                |store: &Store| store.rows_with_prefix(KeyValueTable::RequestConversations, "");
+            let stored = self.store.run_blocking(read).await?;
+            let mut requests = self.tracker.lock();
+            requests.conversations.load(stored);
+            requests.has_loaded_conversations = true;
+        }
         let writing = Arc::<Mutex<()>>::default();
         let writer = bizra_os::task::spawn(self.clone().write_periodically(Arc::clone(&writing)));
         Ok(RequestRecordsState { writing, writer: AbortOnDropHandle::new(writer) })
@@ -190,20 +226,49 @@ impl Actor for RequestRecordsActor {
                     is_one_account.then(|| named.iter().inspect(|it| it.cancel(reason)).count()),
                 );
             }
+            RequestRecordsMsg::Conversations { scope, filter, limit, reply } => {
+                let requests = self.tracker.lock();
+                let all = requests.conversations.list(filter.conversation.as_deref());
+                let selected = all.filter(|(owner, it)| {
+                    scope.includes(owner)
+                        && filter.account.as_ref().is_none_or(|name| *name == it.account)
+                        && (filter.model.is_none() || filter.model == it.model)
+                });
+                reply.send(selected.take(limit).map(|it| it.1.clone()).collect());
+            }
+            RequestRecordsMsg::StuckConversations { since_ms, reply } => {
+                let requests = self.tracker.lock();
+                let all = requests.conversations.list(None).map(|it| it.1);
+                reply.send(all.filter(|it| it.repetition_ms >= Some(since_ms)).cloned().collect());
+            }
+            RequestRecordsMsg::ChangeConversation { scope, id, change, reply } => {
+                let changed = self.change_conversation(&scope, &id, change);
+                let writing = Arc::clone(&state.writing);
+                context.spawn_uncancellable(async move {
+                    if changed.is_err() {
+                        return reply.send(Ok(changed));
+                    }
+                    let _guard = writing.lock().await;
+                    let stored = actor.store_ended_requests().await;
+                    reply.send(stored.map(|()| changed).map_err(|error| error.to_string()));
+                });
+            }
             RequestRecordsMsg::EraseAccount { account, reply } => {
                 let writing = Arc::clone(&state.writing);
                 context.spawn_uncancellable(async move {
                     let _guard = writing.lock().await;
-                    actor
-                        .tracker
-                        .lock()
-                        .unstored
-                        .retain(|it| account_from_client_storage_id(&it.owner) != account);
+                    {
+                        let is_erased =
+                            |owner: &str| account_from_client_storage_id(owner) == account;
+                        let mut requests = actor.tracker.lock();
+                        requests.unstored.retain(|it| !is_erased(&it.owner));
+                        requests.conversations.remove_where(|owner, _| is_erased(owner));
+                    }
                     let mut batch = KeyValueWriteBatch::default();
                     batch.remove_containing(KeyValueTable::Requests, format!("/{account}#"));
-                    reply.send(
-                        actor.store.write_rows(batch).await.map_err(|error| error.to_string()),
-                    );
+                    let erased = actor.store.write_rows(batch).await;
+                    let erased = erased.and(actor.store_ended_requests().await);
+                    reply.send(erased.map_err(|error| error.to_string()));
                 });
             }
         }

@@ -628,8 +628,8 @@ impl ResponseEncoder for AnthropicEncoder {
             + &self.encode_event("message_stop", json!({}))
     }
 
-    fn encode_stream_error(&mut self, error: ApiError) -> String {
-        let (_, error) = ErrorFormat::Anthropic.render(&error, "");
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
+        let (_, error) = ErrorFormat::Anthropic.render(&error, request_id);
         sse_event(Some("error"), &error)
     }
 

@@ -50,10 +50,13 @@ const RECORDED_FIELDS: &[&str] = &[
     "networks",
     "never_external",
     "node_id",
+    "on_loop",
     "preferences",
     "priority",
     "requests_per_minute",
+    "tokens_per_conversation",
     "tokens_per_day",
+    "usd_per_conversation",
     "usd_per_day",
     "usd_per_month",
 ];

@@ -151,7 +151,7 @@ impl ResponseEncoder for DecisionModelResponseEncoder {
         self.encode(finished).to_string()
     }
 
-    fn encode_stream_error(&mut self, _: ApiError) -> String {
+    fn encode_stream_error(&mut self, _: ApiError, _: &str) -> String {
         String::new()
     }
 

@@ -477,6 +477,7 @@ impl From<InferenceError> for ApiError {
                 error
             }
             InferenceError::Rejected(reason) => Self::bad_request("REQUEST_REJECTED", reason),
+            InferenceError::Stopped(reason) => Self::bad_request("STOPPED", reason),
             InferenceError::Unsupported { field, reason } => {
                 Self::bad_request("MODEL_UNABLE", reason).with_details(format!("$.{field}"))
             }

@@ -11,11 +11,11 @@ use crate::http::error::ApiError;
 pub(super) enum ErrorFormat {
     /// The node's native error format, used for paths outside the OpenAI, Anthropic and Ollama APIs.
     Native,
-    /// `{"error":{"message","type","param","code"}}`, used under `/v1`.
+    /// `{"error":{"message","type","param","code"},"request_id"}`, used under `/v1`.
     OpenAi,
     /// `{"type":"error","error":{"type","message"},"request_id"}`, used under `/v1/messages`.
     Anthropic,
-    /// Ollama's error body, `{"error": "..."}`, used for paths under `/api` except `/api/v1`.
+    /// Ollama's error body, `{"error","request_id"}`, used for paths under `/api` except `/api/v1`.
     Ollama,
 }
 
@@ -57,7 +57,11 @@ impl ErrorFormat {
     pub(super) fn render(self, error: &ApiError, request_id: &str) -> (StatusCode, Value) {
         match self {
             Self::Native => (error.status(), error.to_json(request_id)),
-            Self::OpenAi => (compat_api_status_code(error), to_openai_json(error)),
+            Self::OpenAi => {
+                let mut json = to_openai_json(error);
+                json["request_id"] = request_id.into();
+                (compat_api_status_code(error), json)
+            }
             Self::Anthropic => {
                 let message = message_with_field_path(error);
                 // Coding agents match on this phrase to know that they must compact the conversation.
@@ -67,16 +71,22 @@ impl ErrorFormat {
                     }
                     _ => message,
                 };
+                // After a 400, Claude Code turns off one feature after another and tries again.
+                let status = match error.code() {
+                    "STOPPED" => StatusCode::FORBIDDEN,
+                    _ => compat_api_status_code(error),
+                };
                 let error_object =
-                    json!({ "type": anthropic_error_type(error.status()), "message": message });
+                    json!({ "type": anthropic_error_type(status), "message": message });
                 (
-                    compat_api_status_code(error),
+                    status,
                     json!({ "type": "error", "error": error_object, "request_id": request_id }),
                 )
             }
-            Self::Ollama => {
-                (compat_api_status_code(error), json!({ "error": message_with_field_path(error) }))
-            }
+            Self::Ollama => (
+                compat_api_status_code(error),
+                json!({ "error": message_with_field_path(error), "request_id": request_id }),
+            ),
         }
     }
 }
@@ -241,7 +251,7 @@ mod tests {
         });
         let json = json!({ "type": "error", "error": error_object, "request_id": "id" });
         assert_eq!(ErrorFormat::Anthropic.render(&error, "id"), (StatusCode::BAD_REQUEST, json));
-        let json = json!({ "error": "messages: so" });
+        let json = json!({ "error": "messages: so", "request_id": "id" });
         assert_eq!(ErrorFormat::Ollama.render(&error, "id"), (StatusCode::BAD_REQUEST, json));
     }
 

@@ -373,11 +373,11 @@ impl ResponseEncoder for ForwardingEncoder {
         self.writer().finish(events, metadata)
     }
 
-    fn encode_stream_error(&mut self, error: ApiError) -> String {
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
         if let Some(writer) = self.writer.as_mut().filter(|_| self.api == Api::Responses) {
             return writer.responses_failure(responses::to_stream_error_json(&error));
         }
-        let events = self.translating.encode_stream_error(error);
+        let events = self.translating.encode_stream_error(error, request_id);
         self.own_events(events)
     }
 

@@ -17,7 +17,7 @@ use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_protocol::answer::Event;
 use futures_util::future::try_join_all;
-use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use serde::Serialize;
 
@@ -26,6 +26,7 @@ use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::history::UnreadableContentSubstitutions;
 use crate::http::openai::models::AUTO;
 use crate::http::request_id::{RequestId, random_bytes};
+use crate::http::request_records::client_program;
 use crate::http::{memory, preferences, stream, tool_loop};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
@@ -109,7 +110,7 @@ pub(super) trait ResponseEncoder: Send + 'static {
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String;
 
     /// Encodes an error that ends a stream.
-    fn encode_stream_error(&mut self, error: ApiError) -> String;
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String;
 
     /// Encodes a keep-alive in a form that this API's clients count as activity.
     fn encode_keep_alive(&mut self, comment: &str) -> String {
@@ -205,11 +206,7 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
             timeout,
             never_external: external.is_some(),
             caller_key: app.auth.caller_key(&parts.headers),
-            client_program: parts
-                .headers
-                .get(USER_AGENT)
-                .and_then(|it| it.to_str().ok()?.split(' ').next())
-                .map(|it| format!("{it:.64}")),
+            client_program: client_program(&parts.headers),
             session_id: SESSION_HEADERS
                 .iter()
                 .find_map(|name| parts.headers.get(*name)?.to_str().ok())

@@ -52,6 +52,8 @@ pub(super) enum SubstitutionAction {
     Text,
     /// Dropped without replacement.
     Omitted,
+    /// Lowered by the configuration or a budget, and the answer ends there.
+    Lowered,
 }
 
 /// List of the content in one request that was replaced or omitted because the model cannot read it, grouped by type

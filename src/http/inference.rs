@@ -27,7 +27,6 @@ use crate::http::generation::{
 };
 use crate::http::openapi::events;
 use crate::http::parameters::RequestParameters;
-use crate::http::request_id::RequestId;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Path of the generation endpoint, which WebSocket `generate` frames also call.
@@ -82,7 +81,6 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             sources: it.sources.into_iter().map(|it| MemoryPassage::new(it, answer.salt)).collect(),
         });
         let generated = answer.generated;
-        let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
         Self {
             request_id: answer.request_id,
             text: generated.text,
@@ -100,9 +98,11 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             tokens_estimated: generated.is_estimated,
             finish_reason: generated.finish_reason.as_str().to_owned(),
             duration_ms: duration_to_ms(answer.elapsed),
-            queue_ms: duration_to_ms(answer.queue_time),
+            queue_ms: answer.times.waiting_ms(),
             ttft_ms: duration_to_ms(generated.time_to_first_token),
-            tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
+            times: answer.times,
+            cache_miss: answer.cache_miss,
+            tokens_per_second: answer.tokens_per_second.unwrap_or(0.0),
             preferences,
             memory,
             scores: gate_scores_for_response(&answer.receipts),
@@ -117,7 +117,7 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
 /// The response includes a signed envelope. With `"stream": true` it is a stream of server-sent events: `token` with
 /// `{"text": ...}` for each chunk, then `done` with the complete response or `error` with the error body. The stream
 /// starts within a second, so later errors arrive as events, not as a status. SSE comments keep the connection open and
-/// report the queue position of a waiting request.
+/// say what the request is waiting for.
 ///
 /// Generation stops when the client disconnects. If the node's or the client's timeout expires, the text so far is
 /// returned with the finish reason `timeout`.
@@ -140,7 +140,7 @@ pub(super) async fn generate(
     generation: GenerationRequestContext,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let encoder = NativeApiEncoder { request_id: generation.request_id.clone() };
+    let encoder = NativeApiEncoder;
     generation.generate_response(parse_request(&body)?, Box::new(encoder)).await
 }
 
@@ -169,9 +169,7 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
 
 /// Encoder for the native API, which streams named events: `token`, then `done` or `error`.
 #[derive(Debug)]
-struct NativeApiEncoder {
-    request_id: RequestId,
-}
+struct NativeApiEncoder;
 
 impl ResponseEncoder for NativeApiEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
@@ -190,8 +188,8 @@ impl ResponseEncoder for NativeApiEncoder {
         sse_event(Some("done"), &self.encode(finished))
     }
 
-    fn encode_stream_error(&mut self, error: ApiError) -> String {
-        sse_event(Some("error"), &error.to_json(self.request_id.as_str()))
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
+        sse_event(Some("error"), &error.to_json(request_id))
     }
 }
 
@@ -213,6 +211,8 @@ pub(super) async fn models(
     if client.is_api_key_or_federation_peer() {
         // The note of an unavailable model can contain a path or an address.
         models.iter_mut().filter(|it| !it.is_available).for_each(|it| it.note = None);
+        // It shows the length of other people's prompts.
+        models.iter_mut().for_each(|it| it.footprint.engine = None);
     }
     Ok(Json(DiscoveredModelList {
         models: models.into_iter().map(DiscoveredModel::from).collect(),

@@ -198,8 +198,8 @@ impl ResponseEncoder for InfillEncoder {
         )
     }
 
-    fn encode_stream_error(&mut self, error: ApiError) -> String {
-        sse_event(None, &ErrorFormat::OpenAi.render(&error, "").1)
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
+        sse_event(None, &ErrorFormat::OpenAi.render(&error, request_id).1)
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {

@@ -642,11 +642,8 @@ impl OllamaEncoder {
         finished: AnswerWithRequestChanges,
         was_text_streamed: bool,
     ) -> Value {
-        let (total, load_time) = (finished.answer.elapsed, finished.answer.load_time);
-        let generated = &finished.answer.generated;
-        let (ttft, generation_time) = (generated.time_to_first_token, generated.duration);
-        let nanos = |time: std::time::Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let (prefill_ns, decode_ns) = (nanos(ttft), nanos(generation_time.saturating_sub(ttft)));
+        let times = finished.answer.times;
+        let nanos = |time_ms: f64| (time_ms * 1e6).round() as u64;
         let completion = FinishedCompletion::from(finished);
         self.model = completion.model;
         let call_to_json = |call: ToolCall| {
@@ -659,12 +656,12 @@ impl OllamaEncoder {
         let final_fields = json!({
             "done": true,
             "done_reason": if completion.finish_reason == "length" { "length" } else { "stop" },
-            "total_duration": nanos(total),
-            "load_duration": nanos(load_time),
+            "total_duration": nanos(times.total_ms()),
+            "load_duration": nanos(times.loading_ms),
             "prompt_eval_count": completion.prompt_tokens,
-            "prompt_eval_duration": prefill_ns,
+            "prompt_eval_duration": nanos(times.prefill_ms),
             "eval_count": completion.completion_tokens,
-            "eval_duration": decode_ns,
+            "eval_duration": nanos(times.generating_ms()),
             "bizra": completion.metadata,
         });
         for (key, value) in final_fields.as_object().into_iter().flatten() {
@@ -737,8 +734,8 @@ impl ResponseEncoder for OllamaEncoder {
         format!("{}\n", self.final_response_line(finished, true))
     }
 
-    fn encode_stream_error(&mut self, error: ApiError) -> String {
-        format!("{}\n", ErrorFormat::Ollama.render(&error, "").1)
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
+        format!("{}\n", ErrorFormat::Ollama.render(&error, request_id).1)
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {

@@ -327,6 +327,7 @@ mod tests {
                 preferences: unbound_addr(&metrics),
                 secrets: unbound_addr(&metrics),
                 request_records: unbound_addr(&metrics),
+                request_tracker: Default::default(),
                 agents: unbound_addr(&metrics),
                 pattern_memory: unbound_addr(&metrics),
                 events: EventBus::new(metrics.dropped_events_counter()),

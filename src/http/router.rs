@@ -385,6 +385,7 @@ async fn authorize_and_enforce_deadline(
         request.extensions_mut().insert(IdentifiedClient(client));
     }
     let mut permit = app.body_memory_limiter().empty_permit(client.without_key());
+    let unread = request_records::UnreadRequest::of(&request);
     let response_future = async {
         let mut audited = None;
         match class {
@@ -411,9 +412,12 @@ async fn authorize_and_enforce_deadline(
         })
     };
     let response = tokio::select! {
-        result = response_future => result?,
+        result = response_future => result.unwrap_or_else(IntoResponse::into_response),
         () = app.readiness.wait_for_abort() => return Err(ApiError::shutting_down()),
     };
+    if let Some((request, error)) = unread.zip(response.extensions().get::<ApiError>()) {
+        request.record_error(&app, client, error);
+    }
     if permit.is_empty() {
         return Ok(response);
     }

@@ -91,7 +91,7 @@ pub(super) async fn generate_streaming_response(
     let mut headers_at = started_at + HEADERS_DELAY_MAX;
     let first_chunk = loop {
         match timeout_at(headers_at, progress.recv()).await {
-            Ok(Some(GenerationProgress::Queued(_))) => {}
+            Ok(Some(GenerationProgress::Waiting(_))) => {}
             Ok(Some(GenerationProgress::Chunk(AnswerChunk::Started { model, prompt_tokens }))) => {
                 encoder.record_model_and_prompt_tokens(model, prompt_tokens);
             }
@@ -234,9 +234,7 @@ impl StreamingResponseState {
     fn encode_progress(&mut self, progress: GenerationProgress) {
         self.pending += &match progress {
             GenerationProgress::Chunk(chunk) => encode_chunk(&mut *self.encoder, chunk),
-            GenerationProgress::Queued(requests_ahead) => self
-                .encoder
-                .encode_keep_alive(&format!("position {} in the queue", requests_ahead + 1)),
+            GenerationProgress::Waiting(wait) => self.encoder.encode_keep_alive(&wait.to_string()),
         };
     }
 
@@ -257,7 +255,7 @@ impl StreamingResponseState {
         }
         self.error_code.set(error.code());
         let error = self.encoder.map_error(error);
-        self.encoder.encode_stream_error(error)
+        self.encoder.encode_stream_error(error, self.request_id.as_str())
     }
 }
 

@@ -63,6 +63,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
         "own-account.js"
         "proof.js"
         "providers.js"
+        "requests.js"
         "sidebar.js"
         "style.css"
         "talk.js"

@@ -19,7 +19,7 @@ use crate::messages::ledger::LedgerMsg;
 use crate::messages::models::ModelsMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
 use crate::messages::preferences::PreferencesMsg;
-use crate::messages::request_records::RequestRecordsMsg;
+use crate::messages::request_records::{RequestRecordsMsg, RequestTracker};
 use crate::messages::secrets::SecretsMsg;
 use crate::messages::store::StoreMsg;
 use crate::messages::supervisor::SupervisorMsg;
@@ -65,6 +65,8 @@ pub struct ActorHandles {
     pub secrets: Addr<SecretsMsg>,
     /// The records of inference requests.
     pub request_records: Addr<RequestRecordsMsg>,
+    /// Takes the records of requests that never reach the router.
+    pub request_tracker: RequestTracker,
     /// Detects anomalies and raises alerts.
     pub hunter: Addr<HunterMsg>,
     /// Runs agents and tools.

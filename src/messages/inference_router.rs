@@ -9,6 +9,7 @@ use bizra_domain::inference::{
     ModelInfo, Tier,
 };
 use bizra_domain::rate::ClientIdentity;
+use bizra_domain::request_record::{PhaseTimes, Wait};
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_proof::answer::ModelFallback;
 use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
@@ -42,12 +43,16 @@ pub struct SignedAnswer {
     pub attempts: Vec<BackendAttempt>,
     /// Models of the requested alias that were passed over, in order.
     pub fallbacks: Vec<ModelFallback>,
-    /// Time spent queued for backends at capacity.
-    pub queue_time: Duration,
-    /// The part of that time in which the node's own engine loaded the model.
-    pub load_time: Duration,
+    /// Time in each phase, as in the request's record.
+    pub times: PhaseTimes,
+    /// Speed after the first token, if it could be measured.
+    pub tokens_per_second: Option<f64>,
+    /// Why the prompt cache of the turn before was not reused.
+    pub cache_miss: Option<String>,
     /// Number of images in the chat history replaced by text notes, because no eligible model supports vision.
     pub omitted_images: usize,
+    /// Whether the answer ends at a `max_tokens` that the configuration or a budget has lowered.
+    pub hit_lowered_limit: bool,
     /// Output of the backend.
     pub generated: GenerationResult,
     /// Latency from arrival at the router to the sealed answer.
@@ -63,8 +68,8 @@ pub struct SignedAnswer {
 /// Streaming update sent before the answer is complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GenerationProgress {
-    /// The request is queued behind this many others. Sent about once a second.
-    Queued(usize),
+    /// What the request is waiting for. Sent about once a second while that is known.
+    Waiting(Wait),
     /// Next chunk of the answer.
     Chunk(AnswerChunk),
 }

@@ -1,5 +1,6 @@
 //! Metrics of text generation.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -30,7 +31,7 @@ pub struct BackendAttemptLabels {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct InferenceOutcomeLabel {
     /// `ok`, `unavailable`, `pool_unavailable`, `busy`, `too_long`, `rejected`, `unknown_model`,
-    /// `refused`, `timeout`, `cancelled` or `failed`.
+    /// `refused`, `timeout`, `stopped`, `cancelled` or `failed`.
     pub outcome: &'static str,
 }
 
@@ -43,8 +44,21 @@ pub struct TokenLabels {
     pub direction: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PhaseLabel {
+    phase: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CacheMissLabel {
+    reason: &'static str,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct InferenceMetrics {
+    phase_seconds: Family<PhaseLabel, Histogram, fn() -> Histogram>,
+    cache_misses: Family<CacheMissLabel, Counter>,
+    repetitions: Counter,
     requests: Family<InferenceOutcomeLabel, Counter>,
     attempts: Family<BackendAttemptLabels, Counter>,
     first_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
@@ -101,7 +115,20 @@ impl InferenceMetrics {
         registry.register("interruptions", help, interruptions.clone());
         let tokens = Family::default();
         registry.register("tokens", "Input and output tokens", tokens.clone());
+        let phase_seconds: Family<PhaseLabel, Histogram, fn() -> Histogram> =
+            Family::new_with_constructor(first_token_histogram);
+        let help = "Time of a request in each phase that it entered";
+        registry.register_with_unit("phase", help, Unit::Seconds, phase_seconds.clone());
+        let cache_misses = Family::default();
+        let help = "Turns that did not reuse the prompt cache of the turn before, by reason";
+        registry.register("cache_misses", help, cache_misses.clone());
+        let repetitions = Counter::default();
+        let help = "Requests that were in a loop of tool calls, or whose answer repeated itself";
+        registry.register("repetitions", help, repetitions.clone());
         Self {
+            phase_seconds,
+            cache_misses,
+            repetitions,
             requests,
             attempts,
             first_token_seconds,
@@ -116,18 +143,32 @@ impl InferenceMetrics {
 impl Metrics {
     /// Returns the text generation metrics.
     pub fn inference_meter(&self) -> InferenceMeter {
-        InferenceMeter(self.0.inference.clone())
+        InferenceMeter(Arc::new(self.0.inference.clone()))
     }
 }
 
 /// Text generation metrics; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct InferenceMeter(InferenceMetrics);
+pub struct InferenceMeter(Arc<InferenceMetrics>);
 
 impl InferenceMeter {
     /// Counts a finished request; for the outcomes see [`InferenceOutcomeLabel`].
-    pub(crate) fn record_request(&self, outcome: &'static str) {
+    pub(crate) fn record_request(
+        &self,
+        outcome: &'static str,
+        cache_miss: Option<&'static str>,
+        is_stuck: bool,
+    ) {
         self.0.requests.get_or_create(&InferenceOutcomeLabel { outcome }).inc();
+        if let Some(reason) = cache_miss {
+            self.0.cache_misses.get_or_create(&CacheMissLabel { reason }).inc();
+        }
+        self.0.repetitions.inc_by(is_stuck.into());
+    }
+
+    /// Records the time of a finished request in one phase.
+    pub(crate) fn record_phase(&self, phase: &'static str, seconds: f64) {
+        self.0.phase_seconds.get_or_create(&PhaseLabel { phase }).observe(seconds);
     }
 
     /// Counts a streamed answer that a failure interrupted; `outcome` is `continued` if it was resumed, otherwise

@@ -2,6 +2,7 @@
 
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::{GenerationResult, InferenceRequest};
+use bizra_domain::request_record::RequestRecord;
 use bizra_domain::traceparent::TraceParent;
 use hyper::HeaderMap;
 use opentelemetry::trace::{
@@ -70,6 +71,30 @@ pub(super) fn record_response(span: &Span, status: u16) {
 
 pub(super) fn set_message_attributes(span: &Span, actor: &str, kind: &'static str) {
     start_span_with_name(span, || format!("{actor} {kind}"));
+}
+
+pub(super) fn record_request(span: &Span, record: &RequestRecord) {
+    if !crate::adapters::otlp::is_enabled() {
+        return;
+    }
+    for (key, text) in [
+        ("gen_ai.conversation.id", &record.conversation),
+        ("error.type", &record.error_class),
+        ("bizra.cache_miss", &record.cache_miss),
+        ("bizra.repetition", &record.repetition),
+    ] {
+        text.iter().for_each(|it| span.set_attribute(key, it.clone()));
+    }
+    // The other token counts are on the attempt's span, and a backend that adds up spans must not count them twice.
+    for (key, count) in [
+        ("gen_ai.usage.cache_read.input_tokens", record.cached_tokens.map(saturating_i64)),
+        ("bizra.cost.nanousd", record.cost_nanousd.map(u64::cast_signed)),
+    ] {
+        count.into_iter().for_each(|it| span.set_attribute(key, it));
+    }
+    for (phase, time_ms) in record.times.by_phase() {
+        span.set_attribute(format!("bizra.phase.{}", phase.as_str()), time_ms / 1e3);
+    }
 }
 
 pub(super) fn backend_attempt_span(backend: &str, request: &InferenceRequest) -> Span {

@@ -87,6 +87,8 @@ class Case(unittest.TestCase):
     def assert_clean(self, workspace):
         self.assertEqual(workspace.failed_requests(), [])
         self.assertEqual(workspace.cache_misses(), [])
+        conversations = workspace.call("/api/v1/requests/conversations")["conversations"]
+        self.assertEqual([it for it in conversations if it["repetition"]], [])
 
 
 class Short(Case):
@@ -99,6 +101,7 @@ class Short(Case):
         self.assertEqual((workspace.repo / "a.txt").read_text(), "new\n")
         self.assertTrue(workspace.model_received("cannot read images") and workspace.model_received("Thought 1."))
         self.assertEqual([(it["account"], it["requests"]) for it in workspace.call("/api/v1/usage")["usage"]], [("key:ann", 4)])
+        self.assertEqual([it["turns"] for it in workspace.call("/api/v1/requests/conversations")["conversations"]], [4])
         self.assert_clean(workspace)
 
     def test_claude_code(self):
@@ -118,6 +121,19 @@ class Short(Case):
                 launch(agent, [read, *failure, OUTAGE, edit, [agent.shell("true")]], options=("--model", "coder"))
                 self.assertEqual((workspace.repo / "a.txt").read_text(), "new\n")
                 self.assertEqual(len(workspace.model.messages_requests), 3)
+
+    def test_a_loop_is_stopped_within_ten_repeats_but_polling_is_not(self):
+        for agent_class in Claude, Codex:
+            with self.subTest(agent_class.name):
+                agent = agent_class(workspace := self.workspace(settings='[requests]\non_loop = "stop"'))
+                launch(agent, [[agent.shell("sleep 0.01; echo not yet")]] * 10)
+                workspace.model.requests.clear()
+                workspace.model.steps = [{"calls": [agent.shell("date +%T.%N; ls missing")]}] * 20
+                command = "bizra", "--data-dir", workspace.data, "launch", agent.name, "--model", MODEL, "--", *agent.arguments(False)
+                self.assertIn("in a loop", workspace.run(*command, exit_code=1))
+                self.assertLessEqual(len(workspace.model.requests), 10)
+                self.assertEqual([it["code"] for it in workspace.failed_requests()], ["STOPPED"])
+                launch(agent, [[agent.shell("true")]], resume=True)
 
     def test_a_subagent_runs_on_the_small_model(self):
         agent = Claude(workspace := self.workspace(settings='models = ["scripted", "small"]'))
@@ -144,6 +160,7 @@ class Long(Case):
         for text in "data:image/", "Herons wade", "the word is heron":
             self.assertTrue(workspace.model_received(text), text)
         self.assertIn(workspace.compactions(), (1, 2))
+        self.assertEqual([it["turns"] for it in workspace.call("/api/v1/requests/conversations")["conversations"]], [len(workspace.model.requests)])
         self.assertGreater(workspace.model.tokens_max, 90_000, "the agent uses the model's context")
         self.assert_clean(workspace)
 

@@ -113,6 +113,7 @@ fn every_key_can_be_set_by_the_environment() {
             ("inference.edge.speculation", _) => "ngram-mod".to_owned(),
             ("inference.redaction.mode", _) => "refuse".to_owned(),
             ("auth.mode", _) => "trust-loopback".to_owned(),
+            ("requests.on_loop", _) => "stop".to_owned(),
             ("log.format", _) => "json".to_owned(),
             (_, Value::Integer(default)) => (default + 1).to_string(),
             (_, Value::Boolean(default)) => (!default).to_string(),

@@ -23,6 +23,7 @@ const BENCHMARKS: &[(&str, &str, Kind)] = &[
     ("agents", "four recorded agents and a chat, beside llama-server and Ollama", Kind::Script(&[OLLAMA, XLLAMACPP])),
     ("router", "CPU time, latency and memory, beside vLLM's router", Kind::Script(&[VLLM_ROUTER])),
     ("litellm", "the same, beside LiteLLM's proxy", Kind::Script(&[LITELLM])),
+    ("records", "cost of the records of requests, and of listing a million", Kind::Script(&[])),
     ("retrieval", "search quality, beside sentence-transformers", Kind::Script(&[SENTENCE_TRANSFORMERS])),
     ("redaction", "detection of secrets, beside the gitleaks in your PATH", Kind::Script(&[])),
     ("private_files", "cost of redaction, its recall, and its false positives in projects", Kind::Script(&[])),

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use bizra_domain::inference::EngineUsage;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::MODEL_CHARS_MAX;
+use bizra_domain::request_record::PhaseTimes;
 use bizra_proof::answer::{AnswerCost, BackendAttemptSummary, ModelFallback};
 use bizra_proof::json::JsonText;
 use bizra_proof::question::Salt;
@@ -123,6 +125,12 @@ pub struct GeneratedAnswer {
     /// Time to first token, in milliseconds.
     #[schema(minimum = 0)]
     pub ttft_ms: f64,
+    /// Time in each phase, as in the request's record.
+    #[serde(default)]
+    pub times: PhaseTimes,
+    /// Why the prompt cache of the turn before was not reused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache_miss: Option<String>,
     /// Generated tokens per second.
     #[schema(minimum = 0)]
     pub tokens_per_second: f64,
@@ -211,6 +219,9 @@ pub struct DiscoveredModel {
     #[serde(default)]
     #[schema(required)]
     pub gpu_bytes: u64,
+    /// Present use of its slots and KV cache, if the node's own engine has loaded it. API keys do not get it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<EngineUsage>,
     /// Whether the model can serve requests now.
     pub available: bool,
     /// Whether the model is loaded in memory.
@@ -243,6 +254,7 @@ impl From<ModelInfo> for DiscoveredModel {
             file_bytes: model.footprint.file_bytes,
             memory_bytes: model.footprint.bytes,
             gpu_bytes: model.footprint.gpu_bytes,
+            engine: model.footprint.engine,
             name: model.name,
             tier: model.tier.as_str().to_owned(),
             backend: model.backend,

@@ -176,7 +176,7 @@ pub(super) enum Command {
     Health,
     /// List anomaly alerts about the node and its clients, with suggested remedies
     Findings(FindingsArgs),
-    /// List running and past requests, explain why one was slow or failed, or cancel one
+    /// List running and past requests, explain why one was slow or failed, or stop a request or a conversation
     Requests(RequestsArgs),
     /// Print the events around the node's last failure, likely causes first
     Why,

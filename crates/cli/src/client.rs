@@ -61,6 +61,12 @@ pub(super) struct NodeSseStream {
     client: NodeClient,
 }
 
+#[derive(Debug)]
+enum SseItem {
+    Event(SseEvent),
+    Comment(String),
+}
+
 /// WebSocket subscription to the node's events.
 #[derive(Debug)]
 pub(super) struct NodeEventWebSocket {
@@ -516,11 +522,22 @@ impl NodeSseStream {
     /// Fails if the stream times out, breaks, or contains a malformed event.
     pub(super) async fn next(&mut self) -> Result<Option<SseEvent>, CliError> {
         loop {
+            match self.next_event_or_comment().await? {
+                Some(SseItem::Comment(_)) => {}
+                Some(SseItem::Event(event)) => return Ok(Some(event)),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    async fn next_event_or_comment(&mut self) -> Result<Option<SseItem>, CliError> {
+        loop {
             let event = self.parser.next_event();
-            if let Some(event) =
-                event.map_err(|error| self.client.protocol_error(error.to_string()))?
-            {
-                return Ok(Some(event));
+            let event = event.map_err(|error| self.client.protocol_error(error.to_string()))?;
+            // A comment before an event is out of date.
+            let comment = self.parser.take_comment().map(SseItem::Comment);
+            if let Some(item) = event.map(SseItem::Event).or(comment) {
+                return Ok(Some(item));
             }
             let chunk = tokio::time::timeout(STREAM_IDLE_TIMEOUT, self.response.chunk()).await;
             let Ok(chunk) = chunk else {

@@ -89,6 +89,15 @@ pub(super) struct KeyLimitsArgs {
     /// Budget for cloud providers per calendar month, in US dollars
     #[arg(long, value_name = "USD", value_parser = parse_usd_or_none)]
     usd_per_month: Option<Value>,
+    /// Input and output tokens after which a conversation gets no further turn
+    #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
+    tokens_per_conversation: Option<Value>,
+    /// Cost at cloud providers, in US dollars, after which a conversation gets no further turn
+    #[arg(long, value_name = "USD", value_parser = parse_usd_or_none)]
+    usd_per_conversation: Option<Value>,
+    /// Reaction to an agent that is in a loop [default: requests.on_loop in node.toml]
+    #[arg(long, value_name = "POLICY", value_parser = ["report", "next_model", "stop", "default"])]
+    on_loop: Option<String>,
     /// Rate limit in requests per minute; also the burst size
     #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
     requests_per_minute: Option<Value>,
@@ -121,7 +130,7 @@ pub(super) struct KeyLimitsArgs {
 
 const NONE: &str = "none";
 
-fn parse_number_or_none(text: &str) -> Result<Value, &'static str> {
+pub(super) fn parse_number_or_none(text: &str) -> Result<Value, &'static str> {
     if text == NONE {
         Ok(Value::Null)
     } else {
@@ -129,7 +138,7 @@ fn parse_number_or_none(text: &str) -> Result<Value, &'static str> {
     }
 }
 
-fn parse_usd_or_none(text: &str) -> Result<Value, &'static str> {
+pub(super) fn parse_usd_or_none(text: &str) -> Result<Value, &'static str> {
     if text == NONE { Ok(Value::Null) } else { parse_usd(text).map(|it| json!(it)) }
 }
 
@@ -196,6 +205,9 @@ impl KeyLimitsArgs {
             ("tokens_per_day", self.tokens_per_day),
             ("usd_per_day", self.usd_per_day),
             ("usd_per_month", self.usd_per_month),
+            ("tokens_per_conversation", self.tokens_per_conversation),
+            ("usd_per_conversation", self.usd_per_conversation),
+            ("on_loop", self.on_loop.map(|it| (it != "default").then_some(it).into())),
             ("requests_per_minute", self.requests_per_minute),
             ("expires", self.expires),
             ("fallback_model", self.fallback_model.map(|it| (it != NONE).then_some(it).into())),
@@ -342,6 +354,15 @@ fn format_key(key: &ApiKeyStatus) -> String {
     format_key_table(std::slice::from_ref(key))
 }
 
+fn format_conversation_limits(limits: &ApiKeyLimits) -> String {
+    let parts = [
+        limits.tokens_per_conversation.map(|it| format!("{it} tokens")),
+        limits.usd_per_conversation.map(|it| it.to_string()),
+        limits.on_loop.map(|it| format!("on loop: {}", show::format_cell(&it))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
 fn format_key_list(list: &ApiKeyList) -> String {
     format_key_table(&list.keys)
 }
@@ -365,6 +386,7 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
         "FALLBACK",
         "NETWORKS",
         "CLOUD BUDGET",
+        "PER CONVERSATION",
     ];
     let row = |name: String, tokens_today: u64, limits: &ApiKeyLimits, state: Option<&str>| {
         let cells = show::row![
@@ -377,7 +399,8 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
             limits.models,
             limits.fallback_model,
             limits.networks,
-            format_budgets(limits.usd_per_day, limits.usd_per_month)
+            format_budgets(limits.usd_per_day, limits.usd_per_month),
+            format_conversation_limits(limits)
         ];
         cells.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).collect()
     };

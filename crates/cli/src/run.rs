@@ -50,6 +50,9 @@ pub(super) struct RunArgs {
     /// Do not keep the typed messages in the file chat-history of the data directory
     #[arg(long)]
     no_history: bool,
+    /// Print the timings after each answer, on standard error
+    #[arg(long)]
+    verbose: bool,
 }
 
 /// Runs `bizra run` and returns the exit code.
@@ -61,7 +64,7 @@ pub(super) async fn run(
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let RunArgs { mut model, mut prompt, system, yes, no_history } = args;
+    let RunArgs { mut model, mut prompt, system, yes, no_history, verbose } = args;
     // The model argument is optional. Model names contain no whitespace, so an argument with whitespace starts the
     // prompt.
     let is_prompt = |it: &mut String| it.contains(char::is_whitespace) && !Path::new(it).exists();
@@ -94,6 +97,7 @@ pub(super) async fn run(
         )?;
     }
     let mut conversation = InteractiveChat::new(client, model, system);
+    conversation.is_verbose = verbose;
     if is_chat {
         let editor = LineEditor::new(Some(&*data_dir).filter(|_| !no_history))?;
         return chat(conversation, editor, output).await;

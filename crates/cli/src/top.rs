@@ -5,6 +5,7 @@ use std::panic::resume_unwind;
 
 use app::{Dashboard, UiAction};
 use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
+use futures_util::FutureExt;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, DisableBracketedPaste, EnableBracketedPaste, Event};
 use ratatui::crossterm::execute;
@@ -20,6 +21,7 @@ mod app;
 mod chat;
 mod feed;
 mod input;
+mod requests;
 mod tree;
 mod view;
 
@@ -114,7 +116,8 @@ fn spawn_terminal_event_reader() -> mpsc::Receiver<Event> {
 /// Background tasks of the dashboard, with the channels on which they report.
 struct BackgroundTasks {
     target: NodeConnectionOptions,
-    tasks: JoinSet<()>,
+    /// A task may end with a notice for the user.
+    tasks: JoinSet<Option<String>>,
     feed_task: AbortHandle,
     chat_task: Option<AbortHandle>,
     updates: mpsc::Receiver<feed::NodeUpdate>,
@@ -129,7 +132,8 @@ impl BackgroundTasks {
     fn new(target: NodeConnectionOptions) -> Self {
         let mut tasks = JoinSet::new();
         let (sender, updates) = mpsc::channel(CHANNEL_CAPACITY);
-        let feed_task = tasks.spawn(feed::stream_node_updates(target.clone(), sender));
+        let feed_task =
+            tasks.spawn(feed::stream_node_updates(target.clone(), sender).map(|()| None));
         let (chat_events, fault_outcomes) =
             (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(CHANNEL_CAPACITY));
         Self { target, tasks, feed_task, chat_task: None, updates, chat_events, fault_outcomes }
@@ -142,10 +146,9 @@ impl BackgroundTasks {
             Some(update) = self.updates.recv() => app.apply_node_update(update),
             Some(event) = self.chat_events.1.recv() => app.chat.apply_stream_event(event),
             Some((actor, outcome)) = self.fault_outcomes.1.recv() => app.show_fault_injection_outcome(actor, outcome),
-            Some(result) = self.tasks.join_next() => {
-                if let Err(error) = result && let Ok(panic) = error.try_into_panic() {
-                    resume_unwind(panic);
-                }
+            Some(result) = self.tasks.join_next() => match result {
+                Ok(notice) => app.notice = notice.unwrap_or_else(|| std::mem::take(&mut app.notice)),
+                Err(error) => _ = error.try_into_panic().map(resume_unwind),
             }
         }
         while let Ok(update) = self.updates.try_recv() {
@@ -170,14 +173,15 @@ impl BackgroundTasks {
                 self.feed_task.abort();
                 let (sender, updates) = mpsc::channel(CHANNEL_CAPACITY);
                 self.updates = updates;
-                self.feed_task =
-                    self.tasks.spawn(feed::stream_node_updates(self.target.clone(), sender));
+                self.feed_task = self
+                    .tasks
+                    .spawn(feed::stream_node_updates(self.target.clone(), sender).map(|()| None));
             }
             UiAction::SendChat(submission) => {
                 let (target, chat_events) = (self.target.clone(), self.chat_events.0.clone());
                 let task =
                     async move { chat::stream_chat_answer(&target, submission, chat_events).await };
-                self.chat_task = Some(self.tasks.spawn(task));
+                self.chat_task = Some(self.tasks.spawn(task.map(|()| None)));
             }
             UiAction::InjectFault(actor) => {
                 let (target, fault_outcomes) = (self.target.clone(), self.fault_outcomes.0.clone());
@@ -187,7 +191,23 @@ impl BackgroundTasks {
                         Err(error) => Err(error),
                     };
                     let _ = fault_outcomes.send((actor, outcome)).await;
+                    None
                 });
+            }
+            UiAction::CancelRequest { id, account } => {
+                let target = self.target.clone();
+                let cancel = async move {
+                    target
+                        .client()?
+                        .post_with_query(&["requests", &id, "cancel"], &[("account", account)])
+                        .await
+                };
+                self.tasks.spawn(cancel.map(|it| {
+                    Some(it.map_or_else(
+                        |error| error.to_text(),
+                        |_| "cancelled the request".to_owned(),
+                    ))
+                }));
             }
         }
     }

@@ -48,6 +48,7 @@ mod preferences;
 mod redaction;
 mod reload;
 mod renamed;
+mod requests;
 mod routing;
 pub mod secrets;
 mod servers;
@@ -67,6 +68,7 @@ pub use patterns::PatternsConfig;
 pub use preferences::PreferencesConfig;
 pub use redaction::{RedactionConfig, RedactionMode};
 pub use renamed::RENAMED_KEYS;
+pub use requests::RequestsConfig;
 pub use routing::{BreakerConfig, PoolConfig, QueueConfig, RetryConfig};
 pub use servers::{
     API_KEY_BYTES_MAX, ModelPrice, ModelServerApiKey, ModelServerConfig, ServerTier,
@@ -109,6 +111,8 @@ pub struct Config {
     pub patterns: PatternsConfig,
     /// Limits on the stored per-user preferences for how models should answer.
     pub preferences: PreferencesConfig,
+    /// Records of inference requests.
+    pub requests: RequestsConfig,
     /// Anomaly detection.
     pub hunter: HunterConfig,
     /// Sandboxed agents, and tools for models.

@@ -35,6 +35,8 @@ pub(super) fn validate(config: &Config) -> Result<(), InvalidConfigValue> {
     validate_supervisor_config(config)?;
     validate_inference_config(config)?;
     validate_telemetry_config(config)?;
+    check_range("requests.retention_days", config.requests.retention_days, 1..=3650)?;
+    check_range("requests.records_max", config.requests.records_max, 1..=10_000_000)?;
     check_range("hunter.interval_ms", config.hunter.interval_ms, 100..=3_600_000)?;
     check_range("preferences.subjects_max", config.preferences.subjects_max, 1..=1_000_000)?;
     check_range("preferences.custom_max", config.preferences.custom_max, 0..=1024)?;

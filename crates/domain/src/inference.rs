@@ -287,6 +287,9 @@ pub struct InferenceRequest {
     /// node's default. A provider is then sent no limit, since it may reject one above its own.
     #[serde(skip)]
     pub is_max_tokens_implicit: bool,
+    /// Whether `max_tokens` is below what the client asked for, because of the configuration or a budget.
+    #[serde(skip)]
+    pub is_max_tokens_lowered: bool,
     /// Requested log probabilities, if any.
     pub logprobs: Option<LogprobsOptions>,
     /// Sampling parameters.
@@ -351,6 +354,12 @@ impl InferenceRequest {
     /// Kind of the request's task.
     pub fn kind(&self) -> InferenceRequestKind {
         self.task.kind()
+    }
+
+    /// Lowers `max_tokens` to `limit`, if it is higher.
+    pub fn limit_max_tokens(&mut self, limit: usize) {
+        self.is_max_tokens_lowered |= limit < self.max_tokens;
+        self.max_tokens = self.max_tokens.min(limit);
     }
 
     /// Returns the task for editing, as a copy if another request shares it, and forgets its token estimate.
@@ -688,6 +697,25 @@ pub struct ModelMemoryFootprint {
     pub gpu_bytes: u64,
     /// Time at which the model is unloaded if it stays idle, in Unix milliseconds.
     pub expires_ms: Option<u64>,
+    /// Use of the node's own engine, if it has loaded the model.
+    pub engine: Option<EngineUsage>,
+}
+
+/// Present use of one of the node's own engines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct EngineUsage {
+    /// Number of requests that it can run at once.
+    pub slots: usize,
+    /// Number of requests that it runs.
+    pub running: usize,
+    /// Size of its KV cache, in tokens.
+    pub kv_capacity_tokens: usize,
+    /// Tokens of running requests in it.
+    pub kv_running_tokens: usize,
+    /// Tokens of idle conversations in it, which give way when space is needed.
+    pub kv_idle_tokens: usize,
+    /// Memory of all GPUs that it can use, in bytes; 0 without any.
+    pub gpu_total_bytes: u64,
 }
 
 /// Outcome of sending a request to one backend; listed under `attempts` in the response.

@@ -1,6 +1,10 @@
 //! The record of one inference request: who made it, where its time went, and why it failed. It holds no text of the
 //! conversation.
 
+pub mod conversations;
+pub mod repetition;
+pub mod turn;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,16 +31,65 @@ pub enum Phase {
     /// The node's own work: budgets, gates, routing, redaction and the proof.
     #[default]
     Node,
-    /// Waiting for a backend, for memory, for a saved KV cache, or before a retry.
+    /// Waiting for a backend, for memory, or before a retry.
     Queued,
     /// Waiting for the node's own engine to load the model.
     Loading,
+    /// Waiting for that engine to restore the conversation's saved KV cache.
+    Restoring,
     /// Waiting for the first token. At a server, this includes its own queue and loading.
     Prefill,
     /// Receiving tokens.
     Decoding,
     /// Waiting for the client to read the stream.
     SlowClient,
+}
+
+impl Phase {
+    /// Returns the serialized name.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Queued => "queued",
+            Self::Loading => "loading",
+            Self::Restoring => "restoring",
+            Self::Prefill => "prefill",
+            Self::Decoding => "decoding",
+            Self::SlowClient => "slow_client",
+        }
+    }
+}
+
+/// What a request is waiting for, as its client is told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// It is queued behind this many requests.
+    Queue(usize),
+    /// Its model has been loading for this many seconds. Engines do not report how far they are.
+    Loading(u64),
+    /// Its saved KV cache is being restored.
+    Restoring,
+    /// The engine has read `processed` of the prompt's `tokens`.
+    Prefill {
+        /// Length of the prompt.
+        tokens: usize,
+        /// Tokens in the KV cache.
+        processed: usize,
+    },
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Queue(ahead) => write!(f, "position {} in the queue", ahead + 1),
+            Self::Loading(seconds) => write!(f, "loading the model, {seconds} s"),
+            Self::Restoring => f.write_str("restoring the conversation"),
+            Self::Prefill { tokens, processed } => {
+                let percent = 100 * processed.min(tokens) / tokens.max(1);
+                write!(f, "reading the prompt, {percent} % of {tokens} tokens")
+            }
+        }
+    }
 }
 
 /// Time that a request has spent in each [`Phase`], in milliseconds.
@@ -49,6 +102,9 @@ pub struct PhaseTimes {
     pub queued_ms: f64,
     /// Loading the model.
     pub loading_ms: f64,
+    /// Restoring the saved KV cache.
+    #[serde(default)]
+    pub restoring_ms: f64,
     /// Until the first token.
     pub prefill_ms: f64,
     /// From the first token to the last.
@@ -64,6 +120,7 @@ impl PhaseTimes {
             Phase::Node => &mut self.node_ms,
             Phase::Queued => &mut self.queued_ms,
             Phase::Loading => &mut self.loading_ms,
+            Phase::Restoring => &mut self.restoring_ms,
             Phase::Prefill => &mut self.prefill_ms,
             Phase::Decoding => &mut self.decoding_ms,
             Phase::SlowClient => &mut self.slow_client_ms,
@@ -72,15 +129,26 @@ impl PhaseTimes {
     }
 
     /// Returns each phase with its time, in the usual order of a request.
-    pub fn by_phase(&self) -> [(Phase, f64); 6] {
+    pub fn by_phase(&self) -> [(Phase, f64); 7] {
         [
             (Phase::Queued, self.queued_ms),
             (Phase::Loading, self.loading_ms),
+            (Phase::Restoring, self.restoring_ms),
             (Phase::Prefill, self.prefill_ms),
             (Phase::Decoding, self.decoding_ms),
             (Phase::SlowClient, self.slow_client_ms),
             (Phase::Node, self.node_ms),
         ]
+    }
+
+    /// Returns the time before a backend began to work on the request, in milliseconds.
+    pub fn waiting_ms(&self) -> f64 {
+        ((self.queued_ms + self.loading_ms + self.restoring_ms) * 1e3).round() / 1e3
+    }
+
+    /// Returns the time from the first token to the last without the pauses for other requests, in milliseconds.
+    pub fn generating_ms(&self) -> f64 {
+        self.decoding_ms + self.slow_client_ms
     }
 
     /// Returns the sum of all phases, in milliseconds.
@@ -128,9 +196,9 @@ pub struct RequestRecord {
     pub account: String,
     /// First product of the `User-Agent` header, such as `claude-cli/2.1.0`.
     pub client: Option<String>,
-    /// Eight hex digits that the turns of a conversation share. Unless the client names its session, they change when the node restarts.
-    pub conversation: String,
-    /// `chat`, `completion`, `infill`, `decision`, `embedding` or `rerank`.
+    /// Id that the turns of a chat share.
+    pub conversation: Option<String>,
+    /// `chat`, `completion`, `infill`, `decision`, `embedding` or `rerank`; for a request that could not be read, its route.
     pub kind: String,
     /// The model that answered; otherwise the requested one, if any.
     pub model: Option<String>,
@@ -140,6 +208,8 @@ pub struct RequestRecord {
     pub state: RequestState,
     /// The current phase, or the last one of a request that did not succeed.
     pub phase: Phase,
+    /// What a running request is waiting for, such as `position 2 in the queue`.
+    pub waiting_for: Option<String>,
     /// Class of the error, such as `busy`, `denied`, `refused`, or `provider_401` for a provider's status.
     pub error_class: Option<String>,
     /// The error, or who cancelled the request.
@@ -150,12 +220,19 @@ pub struct RequestRecord {
     pub prompt_tokens: usize,
     /// Prompt tokens from the prompt cache, if the backend reports them.
     pub cached_tokens: Option<usize>,
+    /// Why the prompt cache of the turn before was not reused, such as `evicted` or `message 1 (system) changed`.
+    pub cache_miss: Option<String>,
+    /// The loop that the conversation is in, or the repetition in the answer.
+    pub repetition: Option<String>,
     /// Generated tokens; unless the request succeeded, an estimate of those that were streamed.
     pub completion_tokens: usize,
     /// Speed after the first token.
     pub tokens_per_second: Option<f64>,
-    /// Cost of the answer at a provider, in billionths of a US dollar.
+    /// Cost of all attempts at providers, in billionths of a US dollar.
     pub cost_nanousd: Option<u64>,
+    /// Whether a provider was called whose price is unknown.
+    #[serde(default)]
+    pub is_cost_incomplete: bool,
     /// Number of secrets that were replaced in the last request to an external backend.
     pub redactions: usize,
     /// Time in each phase. They add up to the time since arrival.
@@ -189,7 +266,7 @@ impl RequestFilter {
             && [&record.model, &record.requested_model]
                 .iter()
                 .any(|it| is(&self.model, it.as_deref().unwrap_or_default()))
-            && is(&self.conversation, &record.conversation)
+            && is(&self.conversation, record.conversation.as_deref().unwrap_or_default())
             && self.state.is_none_or(|it| it == record.state)
     }
 
@@ -207,8 +284,21 @@ pub trait RequestObserver: Send + Sync {
     /// Ends the current phase, and begins `phase`.
     fn enter(&self, phase: Phase);
 
-    /// Adds a call of a backend. An outcome other than [`RUNNING`] ends the call that is running.
-    fn record_attempt(&self, attempt: RecordedAttempt);
+    /// Records `event`.
+    fn report(&self, event: RequestEvent);
+}
+
+/// Something that happens to a request within a phase.
+#[derive(Debug)]
+pub enum RequestEvent {
+    /// A call of a backend. An outcome other than [`RUNNING`] ends the call that is running.
+    Attempt(RecordedAttempt),
+    /// The progress of its wait.
+    Waiting(Wait),
+    /// A provider charges this many billionths of a US dollar; `None` if its price is unknown.
+    Cost(Option<u64>),
+    /// The answer so far ends in a repetition.
+    Repetition,
 }
 
 /// The observer of a request, if it has one. It is no part of what is asked, so all are equal.
@@ -232,18 +322,24 @@ impl Observer {
     pub fn enter(&self, phase: Phase) {
         self.0.iter().for_each(|it| it.enter(phase));
     }
+
+    /// Reports `event`.
+    pub fn report(&self, event: RequestEvent) {
+        if let Some(observer) = &self.0 {
+            observer.report(event);
+        }
+    }
 }
 
 impl InferenceRequest {
     /// Reports a call of `backend` to the request's observer. `outcome` is `ok` or the class of `error`.
     pub fn record_attempt(&self, backend: &str, outcome: &str, error: Option<&dyn fmt::Display>) {
-        let Some(observer) = &self.observer.0 else { return };
-        observer.record_attempt(RecordedAttempt {
+        self.observer.report(RequestEvent::Attempt(RecordedAttempt {
             backend: backend.to_owned(),
             model: self.model.clone(),
             outcome: outcome.to_owned(),
             error: error.map(|it| self.without_quotations(&it.to_string())),
-        });
+        }));
     }
 
     /// Shortens an error message to 600 bytes, and replaces with `...` each run of 16 characters or more that it shares with

@@ -43,6 +43,7 @@ pub struct SseParser {
     is_past_first_line: bool,
     event: SseEvent,
     has_data: bool,
+    comment: Option<String>,
 }
 
 impl SseParser {
@@ -57,6 +58,7 @@ impl SseParser {
             is_past_first_line: false,
             event: SseEvent::default(),
             has_data: false,
+            comment: None,
         }
     }
 
@@ -100,6 +102,11 @@ impl SseParser {
         }
     }
 
+    /// Returns the last comment that [`Self::next_event`] has passed since the last call, unless it is empty.
+    pub fn take_comment(&mut self) -> Option<String> {
+        self.comment.take()
+    }
+
     /// Signals the end of the stream, and returns the unterminated last event, if any.
     ///
     /// # Errors
@@ -137,7 +144,8 @@ impl SseParser {
                 self.event.data.push_str(value);
             }
             "event" => value.clone_into(&mut self.event.name),
-            // Ignore comments, `id`, `retry` and unknown fields.
+            "" if !value.is_empty() => self.comment = Some(value.to_owned()),
+            // Ignore `id`, `retry` and unknown fields.
             _ => {}
         }
         Ok(None)

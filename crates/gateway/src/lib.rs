@@ -36,5 +36,5 @@ pub use models::{ExceedsBudget, ModelId, ModelSpec};
 pub use scheduler::{
     Limits, Operation, Outcome, Progress, RequestId, Scheduler, Status, Submission,
 };
-pub use slots::{EngineId, EngineSpec, Interruption, Prompt, RunId, Start};
+pub use slots::{EngineId, EngineSpec, Interruption, Prompt, RunId, SlotUsage, Start};
 pub use states::{CacheLimits, CacheUsage, Conversation, SavedState, StateId, StorageTier};

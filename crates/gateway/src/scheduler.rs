@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use crate::models::{ExceedsBudget, ModelId, ModelSpec, Models, Residency};
 use crate::shares::Shares;
-use crate::slots::{Engine, EngineId, EngineSpec, Interruption, Prompt, RunId, Slot, Start};
+use crate::slots::{
+    Engine, EngineId, EngineSpec, Interruption, Prompt, RunId, Slot, SlotUsage, Start,
+};
 use crate::states::{CacheLimits, CacheUsage, SavedState, StateId, States, StorageTier};
 
 /// Work of generating a token, where prefilling one is 1. Measured ratios range from 4 on a CPU to 50 on a GPU.
@@ -211,6 +213,8 @@ pub struct Scheduler {
     states: States,
     /// One at a time: they compete for the same bus and disk, and each changes what the next should be.
     operation: Option<Operation>,
+    /// The request for which the latest restore began.
+    restored_for: Option<RequestId>,
     is_closing: bool,
     /// Source of ids, and of the order of uses.
     clock: u64,
@@ -230,6 +234,7 @@ impl Scheduler {
             engines: BTreeMap::new(),
             states: States::new(limits.cache),
             operation: None,
+            restored_for: None,
             is_closing: false,
             clock: 0,
             revision: 0,
@@ -287,6 +292,16 @@ impl Scheduler {
     pub fn position(&self, id: RequestId) -> Option<usize> {
         let model = |id: &RequestId| self.requests.get(id).map(|it| it.submission.model.id);
         self.waiting_order().iter().filter(|it| model(it) == model(&id)).position(|it| *it == id)
+    }
+
+    /// Whether the present operation restores a state for this request.
+    pub fn is_restoring(&self, id: RequestId) -> bool {
+        matches!(self.operation, Some(Operation::Restore { .. })) && self.restored_for == Some(id)
+    }
+
+    /// Returns the use of a model's engine; `None` if it has none.
+    pub fn slot_usage(&self, model: ModelId) -> Option<SlotUsage> {
+        self.engines.values().find(|it| it.model == model).map(Engine::usage)
     }
 
     /// Number of requests that wait for memory or for a slot.

@@ -33,6 +33,21 @@ pub struct EngineSpec {
     pub bytes_per_token: u64,
 }
 
+/// Present use of an engine's slots and KV cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotUsage {
+    /// Number of slots.
+    pub slots: usize,
+    /// Number of them that have a run.
+    pub running: usize,
+    /// Size of the KV cache, in tokens.
+    pub capacity: usize,
+    /// Tokens of the runs in it.
+    pub running_tokens: usize,
+    /// Tokens of idle slots in it.
+    pub idle_tokens: usize,
+}
+
 /// Effect on an answer if its run is stopped. A prefill keeps its progress in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
@@ -171,6 +186,17 @@ impl Engine {
     /// The runs that have not been told to stop.
     pub(crate) fn active_runs(&self) -> impl Iterator<Item = &Run> + Clone {
         self.slots.iter().filter_map(Slot::active_run)
+    }
+
+    pub(crate) fn usage(&self) -> SlotUsage {
+        let runs = || self.slots.iter().flat_map(|it| &it.run);
+        SlotUsage {
+            slots: self.slots.len(),
+            running: runs().count(),
+            capacity: self.spec.capacity,
+            running_tokens: runs().map(Run::position).sum(),
+            idle_tokens: self.slots.iter().filter(|it| it.run.is_none()).map(Slot::size).sum(),
+        }
     }
 
     /// Estimates the size of a saved state of `tokens` tokens, in bytes.

@@ -55,6 +55,8 @@ pub enum MonitoredMetric {
     NoQuorum,
     /// Number of consensus blocks that needed more than one voting round.
     LateRounds,
+    /// 1 if a conversation has just been in a loop of tool calls, or an answer in it repeated itself.
+    Loop,
     /// Number of requests from one account, monitored for sudden floods.
     Flood,
     /// Number of requests from one account whose client disconnected before receiving any text.
@@ -217,6 +219,11 @@ impl MonitoredMetric {
                 "Blocks often need more than one consensus round.",
                 "A validator is offline or has a slow disk.",
                 "bizra federation vote shows which validators are lagging.",
+            ]),
+            Self::Loop => spec(Limit(1.0, 1), Warning, format_number, "requests", [
+                "{subject} is stuck.",
+                "The task needs the same step or text many times.",
+                "Stop it: bizra requests --conversation {id} --stop. To have the node do that, set requests.on_loop, or for an account --on-loop.",
             ]),
             Self::Flood => spec(Rise { factor: 4.0, floor: 30.0 }, Notice, format_number, "usage", [
                 "{subject} sent {value} requests in one sampling interval; the baseline is up to {usual}.",

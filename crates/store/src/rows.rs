@@ -32,6 +32,8 @@ pub enum KeyValueTable {
     Secrets,
     /// Records of inference requests, oldest first.
     Requests,
+    /// Totals and limits of the conversations that those requests belong to.
+    RequestConversations,
 }
 
 impl KeyValueTable {
@@ -46,6 +48,7 @@ impl KeyValueTable {
         Self::Servers,
         Self::Secrets,
         Self::Requests,
+        Self::RequestConversations,
     ];
 
     pub(super) fn redb_definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
@@ -60,6 +63,7 @@ impl KeyValueTable {
             Self::Servers => "servers",
             Self::Secrets => "secrets",
             Self::Requests => "requests",
+            Self::RequestConversations => "request_conversations",
         })
     }
 }

@@ -29,7 +29,7 @@ static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 #[must_use = "the spinner ends when it is dropped"]
 pub struct Spinner {
     is_outermost: bool,
-    draw_thread: Option<(SyncSender<()>, JoinHandle<()>)>,
+    draw_thread: Option<(SyncSender<String>, JoinHandle<()>)>,
 }
 
 impl Spinner {
@@ -37,11 +37,18 @@ impl Spinner {
     pub fn start(label: &str) -> Self {
         let mut spinner = Self::hidden();
         if spinner.is_outermost {
-            let (label, (stop_tx, stop_rx)) = (printable::escape_line(label), sync_channel(0));
-            let thread = std::thread::Builder::new().spawn(move || draw(label, &stop_rx));
-            spinner.draw_thread = thread.ok().map(|thread| (stop_tx, thread));
+            let label = printable::escape_line(label);
+            // Closing it ends the thread.
+            let (sender, labels) = sync_channel(1);
+            let thread = std::thread::Builder::new().spawn(move || draw(label, &labels));
+            spinner.draw_thread = thread.ok().map(|thread| (sender, thread));
         }
         spinner
+    }
+
+    /// Replaces the label, unless the last replacement has not been shown yet.
+    pub fn set_label(&self, label: &str) {
+        self.draw_thread.iter().for_each(|it| _ = it.0.try_send(printable::escape_line(label)));
     }
 
     /// Suppresses all spinners until the guard is dropped.
@@ -62,8 +69,8 @@ impl Spinner {
 
 impl Drop for Spinner {
     fn drop(&mut self) {
-        if let Some((stop_tx, thread)) = self.draw_thread.take() {
-            drop(stop_tx);
+        if let Some((sender, thread)) = self.draw_thread.take() {
+            drop(sender);
             let _ = thread.join();
         }
         if self.is_outermost {
@@ -72,21 +79,31 @@ impl Drop for Spinner {
     }
 }
 
-fn draw(label: String, stop_rx: &Receiver<()>) {
+fn draw(mut label: String, labels: &Receiver<String>) {
     let started_at = Instant::now();
-    let is_running_after =
-        |duration| stop_rx.recv_timeout(duration) == Err(RecvTimeoutError::Timeout);
+    // Returns the label after `duration`; `None` once the guard is dropped.
+    let mut label_after = |duration| {
+        let due = Instant::now() + duration;
+        loop {
+            match labels.recv_timeout(due.saturating_duration_since(Instant::now())) {
+                Ok(new) => label = new,
+                Err(RecvTimeoutError::Timeout) => return Some(label.clone()),
+                Err(RecvTimeoutError::Disconnected) => return None,
+            }
+        }
+    };
     let is_dumb = std::env::var_os("TERM").is_none_or(|it| it == "dumb");
     if is_dumb || !stderr().is_terminal() {
-        while is_running_after(LINE_INTERVAL) {
+        while let Some(label) = label_after(LINE_INTERVAL) {
             let _ = writeln!(stderr(), "{label} ({} s)", started_at.elapsed().as_secs());
         }
-    } else if is_running_after(DELAY) {
-        let bar = ProgressBar::new_spinner().with_message(label).with_elapsed(DELAY);
+    } else if label_after(DELAY).is_some() {
+        let bar = ProgressBar::new_spinner().with_elapsed(DELAY);
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
             bar.set_style(style.tick_chars("|/-\\ "));
         }
-        while is_running_after(FRAME_INTERVAL) {
+        while let Some(label) = label_after(FRAME_INTERVAL) {
+            bar.set_message(label);
             bar.tick();
         }
         bar.finish_and_clear();

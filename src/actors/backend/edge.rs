@@ -22,10 +22,10 @@ use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
-    AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelInfo, ModelMemoryFootprint,
-    Tier, TimeoutStage,
+    AnswerChunk, BackendError, EngineUsage, GenerationResult, InferenceRequest, ModelInfo,
+    ModelMemoryFootprint, Tier, TimeoutStage,
 };
-use bizra_domain::request_record::{Observer, Phase};
+use bizra_domain::request_record::{Observer, Phase, RequestEvent, Wait};
 use bizra_engine::demo::DEMO_NOTE;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::inspect::ModelHeaderInfo;
@@ -35,7 +35,7 @@ use bizra_models::tuning::SpeculativeDecodingAllowlist;
 use bizra_os::program::was_killed_from_outside;
 use bizra_os::{clock, machine};
 use jiff::Timestamp;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout_at};
 use tracing::{debug, info, warn};
 
@@ -50,7 +50,7 @@ use crate::actors::backend::{
     send_started_chunk, unsupported_request_error,
 };
 use crate::messages::addr::Deadline;
-use crate::messages::backend::{BackendMsg, ConversationsToErase, QueueLoad, QueueStatus};
+use crate::messages::backend::{BackendMsg, ConversationsToErase, QueueLoad, QueueTimeSender};
 use crate::messages::event::EventBus;
 use crate::metrics::{Metrics, PromptCacheMeter};
 
@@ -133,9 +133,20 @@ impl EdgeBackend {
     }
 }
 
-/// Tells the router and the client where a request stands until it first runs.
+/// Reports a request's position whenever it waits, also after a pause. Never returns.
+async fn report_positions(ticket: &Ticket, observer: &Observer) -> std::convert::Infallible {
+    sleep(FIRST_POSITION_DELAY).await;
+    loop {
+        if let Some(ahead) = ticket.position() {
+            observer.report(RequestEvent::Waiting(Wait::Queue(ahead)));
+        }
+        sleep(POSITION_INTERVAL).await;
+    }
+}
+
+/// Tells the router and the client when a request first runs.
 struct QueueReporter<'r> {
-    queue: Option<watch::Sender<QueueStatus>>,
+    queue: Option<QueueTimeSender>,
     chunks: Option<&'r mpsc::Sender<AnswerChunk>>,
     submitted_at: Instant,
     /// Time until the request first ran.
@@ -143,24 +154,11 @@ struct QueueReporter<'r> {
 }
 
 impl QueueReporter<'_> {
-    /// Reports the request's position until it runs. Never returns.
-    async fn report_positions(&self, ticket: &Ticket) -> std::convert::Infallible {
-        sleep(FIRST_POSITION_DELAY).await;
-        let mut position = ticket.position();
-        while let Some(queue) = self.queue.as_ref().filter(|_| self.waited.get().is_none()) {
-            position.into_iter().for_each(|it| _ = queue.send_replace(QueueStatus::Queued(it)));
-            sleep(POSITION_INTERVAL).await;
-            // Also while its model loads, so that the client's connection does not stay silent.
-            position = ticket.position().or(Some(0));
-        }
-        std::future::pending().await
-    }
-
     /// Reports that the request runs, unless it has run before. If the client is gone, the call is cancelled anyway.
     async fn report_start(&self, model: &str, request: &InferenceRequest) {
         let waited = self.submitted_at.elapsed();
         if self.waited.set(waited).is_ok() {
-            self.queue.iter().for_each(|it| _ = it.send_replace(QueueStatus::Started(waited)));
+            self.queue.iter().for_each(|it| _ = it.send_replace(Some(waited)));
             let _ = send_started_chunk(model, request, self.chunks).await;
         }
     }
@@ -171,7 +169,7 @@ impl ModelCache {
         self: Arc<Self>,
         mut request: InferenceRequest,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
-        queue: Option<watch::Sender<QueueStatus>>,
+        queue: Option<QueueTimeSender>,
         deadline: Deadline,
     ) -> Result<GenerationResult, BackendError> {
         // Reject unknown models before waiting for a free slot.
@@ -218,7 +216,7 @@ impl ModelCache {
         let mut generated = tokio::select! {
             biased;
             generated = self.run_to_end(&request, &scanned, &lease, &reporter, deadline) => generated?,
-            never = reporter.report_positions(&lease.ticket) => match never {},
+            never = report_positions(&lease.ticket, &request.observer) => match never {},
         };
         let waited = reporter.waited.get().copied().unwrap_or_default();
         generated.duration = generated.duration.saturating_sub(waited);
@@ -273,7 +271,10 @@ impl ModelCache {
                     let answer = async {
                         let prepared =
                             Arc::clone(process).prepare(&next_request, arrived_at).await?;
-                        let start = lease.ticket.wait_for_slot(&engine, &prepared).await?;
+                        let start = lease
+                            .ticket
+                            .wait_for_slot(&engine, &prepared, &request.observer)
+                            .await?;
                         request.observer.enter(Phase::Prefill);
                         reporter.report_start(&scanned.name, request).await;
                         lease.ticket.run(&engine, prepared, start).await
@@ -405,11 +406,21 @@ impl ModelCache {
         request_kinds.retain(|kind| has_server || *kind != InferenceRequestKind::Decision);
         let bytes =
             header.as_ref().map_or(0, |header| settings.loaded_model_memory_bytes(&model, header));
-        let (expires_in, context) = match load_status {
-            ModelLoadStatus::Loaded { expires_in, context_tokens } => (expires_in, context_tokens),
-            _ => (None, None),
+        let (expires_in, context, usage) = match load_status {
+            ModelLoadStatus::Loaded { expires_in, context_tokens, usage } => {
+                (expires_in, context_tokens, usage)
+            }
+            _ => (None, None, None),
         };
         let footprint = ModelMemoryFootprint {
+            engine: usage.map(|it| EngineUsage {
+                slots: it.slots,
+                running: it.running,
+                kv_capacity_tokens: it.capacity,
+                kv_running_tokens: it.running_tokens,
+                kv_idle_tokens: it.idle_tokens,
+                gpu_total_bytes: settings.memory_budget(&model).gpu_bytes,
+            }),
             file_bytes: model.fingerprint.map_or(bytes, |stamp| stamp.total_bytes()),
             bytes,
             gpu_bytes: settings.memory_budget(&model).bytes_on_gpu(bytes),

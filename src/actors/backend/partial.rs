@@ -14,7 +14,8 @@ use bizra_domain::inference::continuation::{
 use bizra_domain::inference::{
     AnswerChunk, FinishReason, InferenceRequest, PROGRESS_INTERVAL, estimate,
 };
-use bizra_domain::request_record::Phase;
+use bizra_domain::request_record::repetition::{REPETITION_CHECK_BYTES, ends_in_repetition};
+use bizra_domain::request_record::{Phase, RequestEvent, Wait};
 use tokio::sync::mpsc;
 use tokio::time::{sleep_until, timeout_at};
 
@@ -250,6 +251,9 @@ impl<'r> PartialAnswer<'r> {
                     continue;
                 }
                 GenerationEvent::Prompt { tokens, processed } => {
+                    self.request
+                        .observer
+                        .report(RequestEvent::Waiting(Wait::Prefill { tokens, processed }));
                     self.first_cached_tokens.get_or_insert((processed, false));
                     self.prompt_tokens.get_or_insert(tokens.saturating_sub(self.prefilled_tokens));
                     self.send_chunk_to_caller(self.build_started_chunk(model)).await?;
@@ -309,6 +313,17 @@ impl<'r> PartialAnswer<'r> {
     ) -> Result<(), AnswerInterruption> {
         for chunk in take(&mut self.buffered_chunks).into_iter().chain(following_chunk) {
             self.sent.push(&chunk);
+            if let AnswerChunk::Text(added) | AnswerChunk::Reasoning(added) = &chunk {
+                let is_text = matches!(chunk, AnswerChunk::Text(_));
+                let whole = if is_text { &self.sent.text } else { &self.sent.reasoning };
+                // An answer that comes in one piece is complete, and ending it would save nothing.
+                if whole.len() > added.len()
+                    && whole.len() % REPETITION_CHECK_BYTES < added.len()
+                    && ends_in_repetition(whole)
+                {
+                    self.request.observer.report(RequestEvent::Repetition);
+                }
+            }
             self.send_chunk_to_caller(chunk).await?;
         }
         Ok(())

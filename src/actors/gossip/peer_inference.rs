@@ -151,7 +151,7 @@ async fn forward_progress(
         GenerationProgress::Chunk(_) if last_sent_at.elapsed() >= PROGRESS_INTERVAL => {
             PeerInferenceChunk::Text(String::new())
         }
-        GenerationProgress::Chunk(_) | GenerationProgress::Queued(_) => return Ok(()),
+        GenerationProgress::Chunk(_) | GenerationProgress::Waiting(_) => return Ok(()),
     };
     *last_sent_at = Instant::now();
     frames.send(&chunk).await.map_err(|_| peer_disconnected_error())

@@ -25,6 +25,7 @@ use crate::messages::event::{
 };
 use crate::messages::gossip::GossipMsg;
 use crate::messages::ledger::{LedgerMsg, MemberBalance};
+use crate::messages::request_records::RequestRecordsMsg;
 use crate::messages::supervisor::{ActorInfo, ActorState, SupervisorMsg};
 use crate::metrics::Metrics;
 
@@ -32,6 +33,8 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum number of tokens that a member is assumed to have served, when checking whether it uses far more inference
 /// than it provides. Avoids alerts on small totals.
 const CONTRIBUTED_TOKENS_MIN: u64 = 100_000;
+/// Time for which a conversation counts as stuck after a turn that was, in milliseconds. A slow model needs that for the next.
+const STUCK_FOR_MS: i64 = 60_000;
 /// Outcome labels of backend attempts that count as failures.
 const FAILURE_OUTCOMES: [&str; 4] = ["unavailable", "timeout", "failed", "open"];
 /// Outcome labels of backend attempts that count as a member declining a request.
@@ -52,6 +55,8 @@ pub struct AnomalyDataSources {
     pub consensus: Addr<ConsensusMsg>,
     /// Address of the usage ledger actor, which reports the tokens that each member contributed and consumed.
     pub ledger: Addr<LedgerMsg>,
+    /// Source of the conversations that are stuck.
+    pub requests: Addr<RequestRecordsMsg>,
 }
 
 /// Samples the node's metrics for anomaly detection, keeping the previous sample to compute deltas.
@@ -93,12 +98,13 @@ impl MetricCollector {
 
     pub(super) async fn collect(&mut self) -> Vec<MetricSample> {
         let (sources, deadline) = (&self.sources, Deadline::after(SOURCE_TIMEOUT));
-        let (samples, tree, network, chain, balances) = tokio::join!(
+        let (samples, tree, network, chain, balances, stuck) = tokio::join!(
             scrape_metrics(sources.metrics.clone()),
             sources.supervisor.tree(deadline),
             sources.gossip.view(deadline),
             sources.consensus.status(deadline),
             sources.ledger.balances(deadline),
+            sources.requests.stuck_conversations(deadline, self.sampled_at.1 - STUCK_FOR_MS),
         );
         let (readings, previous) = (self.drain_events(), replace(&mut self.samples, samples));
         let (previous_at, previous_ms) =
@@ -110,6 +116,11 @@ impl MetricCollector {
             (self.sampled_at.1 - previous_ms) as f64 / 1000.0,
         );
         builder.add_request_readings();
+        for it in stuck.unwrap_or_default() {
+            let reading = builder.add_reading(MonitoredMetric::Loop, &it.id, true);
+            reading.name = Some(format!("Conversation {} of {}", it.id, it.account));
+            reading.note = it.repetition;
+        }
         builder.add_backend_readings(&mut self.stalled_samples);
         builder.add_actor_readings(&tree.unwrap_or_default());
         chain.iter().flatten().for_each(|chain| builder.add_consensus_health_readings(chain));

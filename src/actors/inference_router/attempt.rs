@@ -18,7 +18,7 @@ use bizra_domain::inference::{
     InferenceError, InferenceRequest, Tier, TimeoutStage, estimate,
 };
 use bizra_domain::ledger::{UsageCounters, client_storage_id};
-use bizra_domain::request_record::{Observer, Phase, RUNNING};
+use bizra_domain::request_record::{Observer, Phase, RUNNING, RequestEvent, Wait};
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
 use bizra_proof::answer::EgressRecord;
@@ -38,7 +38,6 @@ use crate::actors::inference_router::pool::{
 use crate::actors::inference_router::{BackendAddr, NAME, RouterService, ServerRules};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::{CallError, Deadline};
-use crate::messages::backend::QueueStatus;
 use crate::messages::inference_router::GenerationProgress;
 use crate::metrics::InferenceMeter;
 use crate::trace;
@@ -75,8 +74,6 @@ const CONTINUE_BACKOFF_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct BackendAttemptHistory {
     pub(super) attempts: Vec<BackendAttempt>,
-    /// Time spent in queues.
-    pub(super) queue_time: Duration,
     /// Number of images in the request that were not sent to the model, but replaced by a text placeholder.
     pub(super) omitted_images: usize,
     pub(super) transcript: StreamTranscript,
@@ -514,12 +511,8 @@ impl<'r> FailoverRunner<'r> {
             CircuitBreakerSelector::Model(model)
         };
         let (pool, progress) = (self.pool, self.progress.clone());
-        let on_wait = |position| {
-            if let Some(progress) = &progress {
-                // Drop the queue position update if the reader is slow.
-                let _ = progress.try_send(GenerationProgress::Queued(position));
-            }
-        };
+        let observer = &self.request.observer;
+        let on_wait = |ahead| observer.report(RequestEvent::Waiting(Wait::Queue(ahead)));
         self.request.observer.enter(Phase::Queued);
         // Before the permit, so that a request that waits for money holds no slot.
         let mut bill = None;
@@ -550,7 +543,6 @@ impl<'r> FailoverRunner<'r> {
                 return Ok(None);
             }
         };
-        self.history.queue_time += permit.queue_time();
         let outcome = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
@@ -745,8 +737,7 @@ impl<'r> FailoverRunner<'r> {
             bill.begin_call(&mut next_request);
         }
         request.observer.enter(if has_own_queue { Phase::Queued } else { Phase::Prefill });
-        let (queue, queue_status) =
-            has_own_queue.then(|| watch::channel(QueueStatus::Queued(0))).unzip();
+        let (queue, queue_status) = has_own_queue.then(|| watch::channel(None)).unzip();
         let generate = |sender| {
             backend.addr.generate(
                 deadline,
@@ -783,11 +774,11 @@ impl<'r> FailoverRunner<'r> {
         };
         let forward_chunks = async {
             // Nothing is billed for a request that never leaves the queue.
-            if let Some(status) = queue_status {
-                let Some(waited) = follow_queue(status, progress.as_ref()).await else {
+            if let Some(mut status) = queue_status {
+                let Some(waited) = status.wait_for(Option::is_some).await.ok().and_then(|it| *it)
+                else {
                     return Ok(());
                 };
-                history.queue_time += waited;
                 pool.meter().record_queue_time(backend.addr.name(), waited);
             }
             has_begun.fetch_or(progress.is_none() && !awaits_first_chunk, Ordering::Relaxed);
@@ -1010,9 +1001,6 @@ impl<'r> FailoverRunner<'r> {
             self.breaker_open_for =
                 Some(self.breaker_open_for.map_or(wait, |shortest| shortest.min(wait)));
         }
-        if rejection == AdmissionRejection::TimedOut {
-            self.history.queue_time += elapsed;
-        }
         self.pool.record_attempt(backend_index, outcome_label);
         self.log_attempt(backend_index, outcome_label, elapsed);
     }
@@ -1177,24 +1165,6 @@ fn map_call_error(error: CallError) -> BackendError {
             BackendError::Timeout { backend: actor.to_string(), stage: TimeoutStage::Total }
         }
         CallError::Down { .. } => BackendError::Unreachable(error.to_string()),
-    }
-}
-
-/// Passes a request's position in a backend's own queue on to the caller, and returns how long it waited there. `None` if
-/// the call ended first.
-async fn follow_queue(
-    mut status: watch::Receiver<QueueStatus>,
-    progress: Option<&mpsc::Sender<GenerationProgress>>,
-) -> Option<Duration> {
-    loop {
-        status.changed().await.ok()?;
-        match *status.borrow_and_update() {
-            QueueStatus::Started(waited) => return Some(waited),
-            // Drop the update if the reader is slow.
-            QueueStatus::Queued(position) => {
-                _ = progress.map(|it| it.try_send(GenerationProgress::Queued(position)));
-            }
-        }
     }
 }
 

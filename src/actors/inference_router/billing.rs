@@ -9,6 +9,7 @@ use bizra_domain::inference::{
     estimate,
 };
 use bizra_domain::ledger::CostEstimate;
+use bizra_domain::request_record::{Observer, RequestEvent};
 use bizra_protocol::Api;
 use bizra_protocol::answer::EventKind;
 use bizra_protocol::usage::{UsageDetails, service_tier};
@@ -47,6 +48,7 @@ pub(super) struct ProviderBill<'r> {
     prices: &'r PriceList,
     model: &'r str,
     hold: SpendingHold,
+    observer: &'r Observer,
     /// The `max_tokens` that a nearly spent budget allows, if that is lower than the request's.
     pub(super) affordable_tokens: Option<usize>,
     output_max: u64,
@@ -111,6 +113,7 @@ impl<'r> ProviderBill<'r> {
             prices,
             model,
             hold,
+            observer: &request.observer,
             affordable_tokens,
             output_max: limit.unwrap_or(output_max),
             call: None,
@@ -209,7 +212,7 @@ impl<'r> ProviderBill<'r> {
                     usage.output_tokens = usage.output_tokens.max(estimate.output_tokens);
                 }
                 let cost = self.prices.cost(self.model, generated.served_model.as_deref(), &usage);
-                self.hold.add_cost(cost.as_ref().map(|it| it.nanousd));
+                self.add_cost(cost.as_ref().map(|it| it.nanousd));
                 (generated.cost, self.call) = (cost.map(Box::new), None);
             }
             // The provider may have hung from the start, unlike when the caller's own deadline ends the call.
@@ -232,7 +235,12 @@ impl<'r> ProviderBill<'r> {
     fn charge_estimate(&mut self) {
         let Some(mut call) = self.call.take() else { return };
         let cost = self.prices.cost(self.model, None, &call.final_usage(self.output_max));
-        self.hold.add_cost(cost.map(|it| it.nanousd));
+        self.add_cost(cost.map(|it| it.nanousd));
+    }
+
+    fn add_cost(&mut self, nanousd: Option<u64>) {
+        self.hold.add_cost(nanousd);
+        self.observer.report(RequestEvent::Cost(nanousd));
     }
 
     /// Settles the bill, and waits until the ledger has it.

@@ -1,33 +1,26 @@
-//! Publishes the lifecycle events and metrics of a generation.
+//! Publishes the lifecycle events of a generation.
 
 use bizra_domain::inference::InferenceError;
 
 use crate::messages::event::{Event, EventBus, InferenceEvent};
 use crate::messages::inference_router::SignedAnswer;
-use crate::metrics::InferenceMeter;
 
 /// Guard that publishes the end event of a generation. If dropped before `publish_outcome` is called, it publishes a cancellation.
 #[derive(Debug)]
 pub(super) struct GenerationEndEventGuard {
     events: Option<EventBus>,
-    meter: Option<InferenceMeter>,
     request_id: String,
 }
 
 impl GenerationEndEventGuard {
-    pub(super) fn publish_start(
-        events: Option<EventBus>,
-        meter: Option<InferenceMeter>,
-        request_id: &str,
-    ) -> Self {
-        let guard = Self { events, meter, request_id: request_id.to_owned() };
+    pub(super) fn publish_start(events: Option<EventBus>, request_id: &str) -> Self {
+        let guard = Self { events, request_id: request_id.to_owned() };
         guard.publish(InferenceEvent::Started { request_id: request_id.to_owned() });
         guard
     }
 
     pub(super) fn publish_outcome(mut self, outcome: &Result<SignedAnswer, InferenceError>) {
         let request_id = self.request_id.clone();
-        self.count_outcome(outcome.as_ref().map_or_else(error_label, |_| "ok"));
         self.publish(match outcome {
             Ok(answer) => InferenceEvent::Finished {
                 request_id,
@@ -41,13 +34,7 @@ impl GenerationEndEventGuard {
             }
             Err(error) => InferenceEvent::Failed { request_id, code: error_label(error) },
         });
-        (self.events, self.meter) = (None, None);
-    }
-
-    fn count_outcome(&self, outcome: &'static str) {
-        if let Some(meter) = &self.meter {
-            meter.record_request(outcome);
-        }
+        self.events = None;
     }
 
     fn publish(&self, event: InferenceEvent) {
@@ -60,7 +47,6 @@ impl GenerationEndEventGuard {
 impl Drop for GenerationEndEventGuard {
     fn drop(&mut self) {
         let request_id = std::mem::take(&mut self.request_id);
-        self.count_outcome(error_label(&InferenceError::Cancelled));
         self.publish(InferenceEvent::Failed {
             request_id,
             code: error_label(&InferenceError::Cancelled),
@@ -85,6 +71,7 @@ pub(super) fn error_label(error: &InferenceError) -> &'static str {
         InferenceError::DiskFull(_) => "disk_full",
         InferenceError::Timeout | InferenceError::Stalled(_) => "timeout",
         InferenceError::Cancelled => "cancelled",
+        InferenceError::Stopped(_) => "stopped",
         InferenceError::PeerFailed(_) => "peer_failed",
         InferenceError::Interrupted { .. } | InferenceError::Failed(_) => "failed",
     }

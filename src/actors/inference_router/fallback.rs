@@ -15,6 +15,7 @@ use bizra_domain::inference::{
     GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier, UNTRANSLATABLE_FIELD,
 };
 use bizra_domain::rate::ClientIdentity;
+use bizra_domain::request_record::conversations::OpenTurn;
 use bizra_proof::answer::ModelFallback;
 use lru::LruCache;
 use tokio::sync::mpsc;
@@ -29,6 +30,7 @@ use crate::actors::inference_router::{NAME, PlannedRequest, RouterService, STEP_
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::GenerationProgress;
+use crate::messages::request_records::TrackedRequest;
 
 /// Maximum number of answers whose model is remembered.
 const CONVERSATIONS_MAX: NonZeroUsize = NonZeroUsize::new(32_768).unwrap();
@@ -94,6 +96,8 @@ pub(super) struct RequestRoute {
     initial_chain: FallbackChain,
     /// Hash of the conversation's opening, if the chain has several models.
     conversation_key: Option<u64>,
+    /// The models of the alias, in its order.
+    models: Vec<String>,
     /// The backend that the client asked for, which `SERVER/MODEL` overwrites in the request.
     backend: Option<String>,
     conversation: ConversationPrefixHash,
@@ -245,12 +249,14 @@ impl RouterService {
         models
     }
 
-    /// Resolves the request's alias, and plans the first model that has a backend.
+    /// Resolves the request's alias, and plans the first model that has a backend. A conversation that is to leave its
+    /// model because of a loop ends here if there is no other.
     pub(super) async fn plan_request(
         &self,
         request: &mut InferenceRequest,
         client: ClientIdentity,
         conversation: ConversationPrefixHash,
+        tracked: &mut TrackedRequest,
         deadline: Deadline,
     ) -> Result<RequestRoute, InferenceError> {
         let (mut chain, mut conversation_key) = (FallbackChain::default(), None);
@@ -271,6 +277,15 @@ impl RouterService {
             });
             chain = FallbackChain::new(alias, last_turn.as_ref());
         }
+        if let Some(OpenTurn { left_models, .. }) = &mut tracked.turn {
+            chain.postpone(left_models);
+            if let Some(error) = tracked.loop_error.take() {
+                left_models.extend(chain.current().map(str::to_owned));
+                if !chain.postpone(left_models) {
+                    return Err(InferenceError::Stopped(error));
+                }
+            }
+        }
         let mut route = RequestRoute {
             initial_chain: chain.clone(),
             chain,
@@ -278,6 +293,7 @@ impl RouterService {
             backend: request.backend.clone(),
             conversation,
             key_recipient: self.find_key_recipient(request, &models_in_order, deadline).await,
+            models: models_in_order,
             plan: None,
         };
         self.plan_current_model(&mut route, request, client, deadline).await?;
@@ -437,6 +453,22 @@ impl RouterService {
                 }
             }
         }
+    }
+
+    /// Sends the retry of `request` to the model after the current one in its alias. Returns whether there is one.
+    pub(super) fn move_to_next_model(
+        &self,
+        route: &RequestRoute,
+        request: &InferenceRequest,
+    ) -> bool {
+        let next =
+            route.models.iter().skip_while(|it| Some(it.as_str()) != route.chain.current()).nth(1);
+        let Some((conversation, model)) = route.conversation_key.zip(next) else { return false };
+        for key in self.conversation_models.keys_of(conversation, request) {
+            let turn = LastTurn { model: model.clone(), broke_off: false };
+            self.conversation_models.lock().put(key, (turn, Instant::now()));
+        }
+        true
     }
 
     /// Remembers the current model for the turn after `answer`, or for the retry of `request` if it broke off.

@@ -321,7 +321,6 @@ impl BackendPool {
             breaker_permit,
             is_outcome_pending: true,
             started_at: Instant::now(),
-            queue_time,
             has_own_queue,
         })
     }
@@ -542,7 +541,6 @@ pub(super) struct BackendCallPermit {
     /// Whether the call's outcome is yet to be recorded.
     is_outcome_pending: bool,
     started_at: Instant,
-    queue_time: Duration,
     has_own_queue: bool,
 }
 
@@ -550,11 +548,6 @@ impl BackendCallPermit {
     /// Whether the request has yet to wait in a queue of the backend.
     pub(super) fn has_own_queue(&self) -> bool {
         self.has_own_queue
-    }
-
-    /// Returns the time spent in the queue.
-    pub(super) fn queue_time(&self) -> Duration {
-        self.queue_time
     }
 
     /// Whether a failure of this call would open the breaker.

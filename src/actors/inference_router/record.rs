@@ -2,57 +2,72 @@
 
 use std::time::Duration;
 
-use bizra_domain::inference::{InferenceError, InferenceRequest, tokens_per_second};
-use bizra_domain::ledger::account_from_client_storage_id;
-use bizra_domain::rate::ClientIdentity;
-use bizra_domain::request_record::RequestState;
+use bizra_domain::inference::{GenerationResult, InferenceError, tokens_per_second};
+use bizra_domain::request_record::repetition::{LoopPolicy, ends_in_repetition};
+use bizra_domain::request_record::{RequestRecord, RequestState};
+use tokio::sync::mpsc;
 
+use crate::actors::inference_router::GenerationJob;
 use crate::actors::inference_router::events::error_label;
-use crate::actors::inference_router::{GenerationJob, RouterService};
-use crate::messages::inference_router::SignedAnswer;
-use crate::messages::request_records::{RequestTracker, RunningRequest, TrackedRequest};
+use crate::messages::inference_router::{GenerationProgress, SignedAnswer};
+use crate::messages::request_records::{REPEATED_TEXT, RunningRequest};
 
-impl RouterService {
-    pub(super) fn track(
-        &self,
-        tracker: &RequestTracker,
-        request_id: &str,
-        client: ClientIdentity,
-        request: &mut InferenceRequest,
-    ) -> TrackedRequest {
-        let owner = self.accounts.lock_key_registry().storage_id(client).unwrap_or_default();
-        let account = match client {
-            ClientIdentity::Anonymous => "guest",
-            _ => account_from_client_storage_id(&owner),
-        };
-        let account = account.strip_prefix("key:").unwrap_or(account).to_owned();
-        tracker.track(request_id, owner, account, request)
-    }
-}
+/// Interval at which a streaming client is told what its request is waiting for.
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work` unless the request is cancelled through its record. The error is then one that clients do not retry.
+/// Runs `work` unless the request is cancelled through its record. Meanwhile, tells `progress` what it is waiting for.
 pub(super) async fn run_until_cancelled(
     running: &RunningRequest,
+    progress: Option<mpsc::Sender<GenerationProgress>>,
     work: impl Future<Output = Result<SignedAnswer, InferenceError>>,
 ) -> Result<SignedAnswer, InferenceError> {
+    let report_waits = async {
+        while let Some(progress) = &progress {
+            tokio::time::sleep(WAIT_REPORT_INTERVAL).await;
+            // A slow reader misses the update.
+            _ = running.wait().map(|it| progress.try_send(GenerationProgress::Waiting(it)));
+        }
+        std::future::pending().await
+    };
     tokio::select! {
         biased;
         outcome = work => outcome,
         reason = running.wait_until_cancelled() => {
-            running.with_record(|it| it.state = RequestState::Cancelled);
-            Err(InferenceError::Rejected(reason.to_owned()))
+            if reason != REPEATED_TEXT {
+                running.with_record(|it| it.state = RequestState::Cancelled);
+            }
+            Err(InferenceError::Stopped(reason.to_owned()))
         }
+        never = report_waits => never,
     }
 }
 
 impl GenerationJob {
-    /// Completes the record. `outcome` is `None` if the caller has left.
+    /// Turns the error for an answer that repeated itself into one that clients retry, if the retry is to go to the next model.
+    pub(super) fn fall_back_after_repetition(&self, error: InferenceError) -> InferenceError {
+        if !matches!(&error, InferenceError::Stopped(reason) if reason == REPEATED_TEXT) {
+            return error;
+        }
+        if self.tracked.running.on_loop == LoopPolicy::NextModel
+            && let Some(planned) = &self.planned
+            && self.router.move_to_next_model(&planned.route, &self.request)
+        {
+            let reason = format!("{REPEATED_TEXT}, so the next model takes over");
+            return InferenceError::Interrupted { cause: reason.clone(), reason };
+        }
+        InferenceError::Stopped(format!("the node stopped the model, since {REPEATED_TEXT}"))
+    }
+
+    /// Ends the record, and gives the answer its timings. `outcome` is `None` if the caller has left.
     pub(super) fn record_outcome(
         &mut self,
-        outcome: Option<&Result<SignedAnswer, InferenceError>>,
+        outcome: Option<&mut Result<SignedAnswer, InferenceError>>,
     ) {
-        let error =
-            outcome.and_then(|it| it.as_ref().err()).filter(|it| **it != InferenceError::Cancelled);
+        let (answer, error) = match outcome {
+            Some(Ok(answer)) => (Some(answer), None),
+            Some(Err(error)) if *error != InferenceError::Cancelled => (None, Some(&*error)),
+            _ => (None, None),
+        };
         let message = |error: &InferenceError| match error {
             // Its details quote the answer.
             InferenceError::Format(_) => "the answer does not have the required format".to_owned(),
@@ -65,40 +80,63 @@ impl GenerationJob {
                 error.map(|it| message(&it.clone().without_internal_details(allowed().as_deref())));
             self.tracked.client_error = for_client.filter(|it| Some(it) != text.as_ref());
         }
-        self.tracked.running.with_record(|record| {
+        // An answer that the gates refuse is charged too.
+        let refused = self.generated.as_ref().map(|(tier, generated)| (generated, *tier));
+        let generated = answer.as_ref().map(|it| (&it.generated, it.tier)).or(refused);
+        self.tracked.outcome = self.tracked.running.with_record(|record| {
             record.redactions =
                 self.history.egress.last().map_or(0, |it| it.redacted.values().sum());
             record.completion_tokens = self.history.output_tokens;
             record.error = text;
-            if let Some(error) = error.filter(|_| record.state == RequestState::Running) {
-                record.state = RequestState::Failed;
-                record.error_class = Some(match error {
-                    InferenceError::Provider(error) => format!("provider_{}", error.status),
-                    error => error_label(error).to_owned(),
-                });
+            if let Some((generated, _)) = generated {
+                add_answer(record, generated);
             }
-            let answer = outcome.and_then(|it| it.as_ref().ok());
-            if let Some(answer) = answer {
+            if let Some(answer) = &answer {
                 record.state = RequestState::Ok;
                 record.envelope_id = Some(answer.envelope.summary.id.to_string());
+                return "ok";
             }
-            // An answer that the gates refuse is charged too.
-            let refused = self.generated.as_ref().map(|it| &it.1);
-            let Some(generated) = answer.map(|it| &it.generated).or(refused) else { return };
-            record.requested_model =
-                record.model.replace(generated.model.clone()).filter(|it| *it != generated.model);
-            record.prompt_tokens = generated.prompt_tokens;
-            record.cached_tokens = generated.cached_tokens;
-            record.completion_tokens = generated.completion_tokens;
-            record.cost_nanousd = generated.cost.as_ref().map(|it| it.nanousd);
-            // Without the pauses for other requests and for restarts, which the backend's own duration has.
-            let decoding = Duration::from_secs_f64(
-                (record.times.decoding_ms + record.times.slow_client_ms) / 1e3,
-            );
-            let speed = generated
-                .tokens_per_second()
-                .and(tokens_per_second(generated.completion_tokens, decoding));
-            record.tokens_per_second = speed.map(|it| (it * 10.0).round() / 10.0);
+            let Some(error) = error.filter(|_| record.state == RequestState::Running) else {
+                return "cancelled";
+            };
+            record.state = RequestState::Failed;
+            record.error_class = Some(match error {
+                InferenceError::Provider(error) => format!("provider_{}", error.status),
+                error => error_label(error).to_owned(),
+            });
+            error_label(error)
         });
+        self.tracked.end(generated);
+        if let Some(answer) = answer {
+            self.tracked.running.with_record(|record| {
+                (answer.times, answer.tokens_per_second) = (record.times, record.tokens_per_second);
+                answer.cache_miss = record.cache_miss.take();
+            });
+        }
     }
+}
+
+fn add_answer(record: &mut RequestRecord, generated: &GenerationResult) {
+    record.requested_model =
+        record.model.replace(generated.model.clone()).filter(|it| *it != generated.model);
+    record.prompt_tokens = generated.prompt_tokens;
+    record.cached_tokens = generated.cached_tokens;
+    record.completion_tokens = generated.completion_tokens;
+    if [&generated.text, &generated.reasoning].into_iter().any(|it| ends_in_repetition(it)) {
+        record.repetition = Some(REPEATED_TEXT.to_owned());
+    }
+    if generated.tokens_per_second().is_none() {
+        return;
+    }
+    let times = &mut record.times;
+    // A member that does not stream says afterwards when its first token came.
+    if times.decoding_ms == 0.0 {
+        let reported = generated.duration.saturating_sub(generated.time_to_first_token);
+        times.decoding_ms = times.prefill_ms.min(reported.as_micros() as f64 / 1e3);
+        times.prefill_ms -= times.decoding_ms;
+    }
+    // Without the pauses for other requests and for restarts, which the backend's own duration has.
+    let generating = Duration::from_secs_f64(times.generating_ms() / 1e3);
+    let speed = tokens_per_second(generated.completion_tokens, generating);
+    record.tokens_per_second = speed.map(|it| (it * 1e3).round() / 1e3);
 }

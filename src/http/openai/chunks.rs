@@ -282,8 +282,8 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
         events + DONE
     }
 
-    fn encode_stream_error(&mut self, error: ApiError) -> String {
-        sse_event(None, &error_format::to_openai_json(&error))
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
+        sse_event(None, &error_format::ErrorFormat::OpenAi.render(&error, request_id).1)
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {

@@ -8,6 +8,7 @@ use bizra_api::schema::{AnyJson, EnvelopeIdText, FinishReasonName, TierName};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{FinishReason, is_single_edge_attempt};
+use bizra_domain::request_record::PhaseTimes;
 use bizra_os::clock;
 use bizra_proof::answer::{AnswerCost, BackendAttemptSummary, ModelFallback};
 use bizra_proof::envelope::EnvelopeId;
@@ -234,6 +235,11 @@ pub(in crate::http) struct BizraResponseMetadata {
     /// Time to first token, in milliseconds.
     #[schema(minimum = 0)]
     ttft_ms: f64,
+    /// Time in each phase, as in the request's record.
+    times: PhaseTimes,
+    /// Why the prompt cache of the turn before was not reused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cache_miss: Option<String>,
     /// Generation speed, in tokens per second.
     #[schema(minimum = 0)]
     tokens_per_second: f64,
@@ -315,6 +321,13 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
             "messages",
             finished.answer.omitted_images,
         );
+        let count = finished.answer.hit_lowered_limit.into();
+        substitutions.record_substitution(
+            "max_tokens",
+            SubstitutionAction::Lowered,
+            "max_tokens",
+            count,
+        );
         // No limit is sent only if the client set none, or one above the provider's own.
         for name in
             finished.answer.generated.omitted_parameters.iter().filter(|it| *it != "max_tokens")
@@ -351,6 +364,8 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
                 cost: answer.cost,
                 duration_ms: answer.duration_ms,
                 ttft_ms: answer.ttft_ms,
+                times: answer.times,
+                cache_miss: answer.cache_miss,
                 tokens_per_second: answer.tokens_per_second,
                 tokens_estimated: answer.tokens_estimated,
                 preferences: answer.preferences,

@@ -10,6 +10,9 @@ use utoipa::ToSchema;
 pub(in crate::http) struct OpenAiError {
     /// Error details.
     error: OpenAiErrorBody,
+    /// Id of the request, as in the header x-request-id and in the node's log.
+    #[schema(value_type = RequestIdText)]
+    request_id: String,
 }
 
 /// Details of an OpenAI-format error.
@@ -62,8 +65,11 @@ pub(in crate::http) struct AnthropicErrorBody {
 
 /// Ollama-format error response.
 #[derive(Debug, ToSchema)]
-#[schema(examples(json!({ "error": "options.num_predict: the output token limit must be at least 1, or -1 for no limit" })))]
+#[schema(examples(json!({ "error": "options.num_predict: the output token limit must be at least 1, or -1 for no limit", "request_id": "req-1" })))]
 pub(in crate::http) struct OllamaError {
     /// Human-readable error message, prefixed with the path of the offending field.
     error: String,
+    /// Id of the request, as in the header x-request-id and in the node's log.
+    #[schema(value_type = RequestIdText)]
+    request_id: String,
 }

@@ -122,6 +122,7 @@ pub(crate) fn handles(metrics: &Metrics) -> ActorHandles {
         preferences: unserved_addr("preferences", metrics),
         secrets: unserved_addr("secrets", metrics),
         request_records: unserved_addr("requests", metrics),
+        request_tracker: Default::default(),
         agents: unserved_addr("agents", metrics),
         pattern_memory: unserved_addr("pattern-memory", metrics),
         events: EventBus::new(metrics.dropped_events_counter()),

@@ -79,6 +79,7 @@ fn bizra_extension() -> Value {
         "degraded": true,
         "duration_ms": 3.0,
         "ttft_ms": 1.0,
+        "times": bizra_domain::request_record::PhaseTimes::default(),
         "tokens_per_second": 2000.0,
         "salt": "02".repeat(16),
         "envelope_id": format!("pci_{}", "01".repeat(16)),
@@ -197,7 +198,7 @@ async fn a_mid_stream_failure_is_reported_without_internal_details() {
         "param": null,
         "code": "INFERENCE_FAILED",
     } });
-    assert_eq!(last, expected);
+    assert_eq!((&last["error"], last["request_id"].is_string()), (&expected["error"], true));
     assert_eq!(lines.len(), 3, "expected the role, one token and the error");
 }
 

@@ -10,6 +10,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::{
     AnswerChunk, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
+use bizra_domain::request_record::Wait;
 use bizra_gates::constitution::Constitution;
 use bizra_gates::gate;
 use bizra_gates::gate::{GateContext, GateInput};
@@ -122,7 +123,7 @@ async fn generate(
         }
         "queue" => {
             for ahead in [1, 0] {
-                send_progress(GenerationProgress::Queued(ahead)).await;
+                send_progress(GenerationProgress::Waiting(Wait::Queue(ahead))).await;
                 tokio::time::sleep(2 * SECOND).await;
             }
             send_text("one").await;
@@ -212,8 +213,10 @@ fn answer(request_id: String) -> SignedAnswer {
         is_degraded: true,
         attempts: vec![],
         fallbacks: vec![],
-        queue_time: Duration::ZERO,
-        load_time: Duration::ZERO,
+        times: Default::default(),
+        tokens_per_second: Some(2000.0),
+        cache_miss: None,
+        hit_lowered_limit: false,
         generated: GenerationResult {
             text: "one \u{6f22}\n\ndata: three".into(),
             model: "scripted".into(),

@@ -43,6 +43,7 @@ const UNCHANGED_FAMILIES: &[(&str, &str)] = &[
     ("bizra_prompt_cache_bytes", "see tests/it/real_model/scheduling.rs"),
     ("bizra_prompt_cache_written_today_bytes", "see tests/it/real_model/scheduling.rs"),
     ("bizra_prompt_cache_dropped", "see tests/it/real_model/scheduling.rs"),
+    ("bizra_inference_repetitions", "see tests/cloud/test_conversations.py"),
     ("bizra_inference_shed", "see tests/it/router/queue.rs"),
 ];
 
@@ -173,6 +174,7 @@ async fn exercise_requests(changes: &mut MetricChanges<'_>) {
         "bizra_inference_time_to_first_token_seconds_count{backend=\"edge\"}",
         "bizra_inference_tokens_per_second_count{backend=\"edge\"}",
         "bizra_inference_time_per_output_token_seconds_count{backend=\"edge\"}",
+        "bizra_inference_phase_seconds_count{phase=\"decoding\"}",
         "bizra_inference_queue_seconds_count{backend=\"edge\"}",
         "bizra_inference_tokens_total{backend=\"edge\",direction=\"input\"}",
         "bizra_inference_tokens_total{backend=\"edge\",direction=\"output\"}",

@@ -191,6 +191,11 @@ async fn conversations_outlast_each_other_an_unload_a_crash_and_a_restart() {
                 // A crash loses the turn that was only in a slot.
                 let new = if event == "crash" { 40 } else { 20 };
                 assert!(computed <= new + slack(engine), "{engine:?} after {event}: {computed}");
+                let times = home.user(*user).get("/requests").await.1["ended"][0]["times"].take();
+                assert!(
+                    times["restoring_ms"].as_f64() > Some(0.0),
+                    "{engine:?} after {event}: {times}"
+                );
             }
         }
         home.stop().await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::{AnswerChunk, InferenceError, Tier};
 use bizra_domain::rate::ClientIdentity;
+use bizra_domain::request_record::Wait;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::inference_router::GenerationProgress;
 use tokio::sync::mpsc;
@@ -43,7 +44,11 @@ fn spawn_request(
     tasks.spawn(async move {
         let started_at = Instant::now();
         let outcome = fixture.submit_as(client, raw_request(None), None, wait).await;
-        (client, outcome.map(|answer| answer.queue_time), started_at.elapsed())
+        (
+            client,
+            outcome.map(|answer| Duration::from_secs_f64(answer.times.waiting_ms() / 1e3)),
+            started_at.elapsed(),
+        )
     });
 }
 
@@ -132,12 +137,16 @@ async fn a_queued_streaming_client_gets_its_position() {
         updates.push(next);
     }
     assert_eq!(updates.pop(), Some(GenerationProgress::Chunk(AnswerChunk::Text("hello".into()))));
-    let count =
-        |ahead| updates.iter().filter(|it| **it == GenerationProgress::Queued(ahead)).count();
+    let count = |ahead| {
+        updates.iter().filter(|it| **it == GenerationProgress::Waiting(Wait::Queue(ahead))).count()
+    };
     // Four seconds with one queued request ahead, then four more while that one runs.
     assert_eq!(
         (updates.first(), updates.last()),
-        (Some(&GenerationProgress::Queued(1)), Some(&GenerationProgress::Queued(0)))
+        (
+            Some(&GenerationProgress::Waiting(Wait::Queue(1))),
+            Some(&GenerationProgress::Waiting(Wait::Queue(0)))
+        )
     );
     assert!((3..=5).contains(&count(1)) && (3..=5).contains(&count(0)), "{updates:?}");
     assert!(tasks.join_all().await.iter().all(|it| it.1.is_ok()));
@@ -159,7 +168,7 @@ async fn a_cancelled_request_frees_its_slot() {
     wait_for_queue_len(&fixture, 0).await;
     assert_eq!(edge.call_count(), 1, "cancelled queued requests never reach the backend");
     edge.set(Mode::Works(SECOND));
-    assert_eq!(fixture.generate(None).await.unwrap().queue_time, Duration::ZERO);
+    assert_eq!(fixture.generate(None).await.unwrap().times.waiting_ms(), 0.0);
     let info = backend_info(&fixture, "edge").await;
     assert_eq!((info.running, info.queued, info.breaker), (0, 0, "closed"));
     assert_eq!(info.first_token_p50, Some(SECOND));

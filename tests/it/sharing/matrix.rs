@@ -89,6 +89,8 @@ const API_KEY_PATHS: &[&str] = &[
     "/preferences/set",
     "/requests",
     "/requests/{id}/cancel",
+    "/requests/conversations",
+    "/requests/conversations/{id}/change",
     "/secrets",
     "/secrets/forget",
     "/session",

@@ -138,7 +138,7 @@ pub(super) fn localhost_client_identity() -> ClientIdentity {
 fn answer_json(answer: &router::SignedAnswer) -> Value {
     let generated = &answer.generated;
     let to_ms = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
-    let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
+    let tokens_per_second = answer.tokens_per_second.unwrap_or(0.0);
     json!({
         "request_id": answer.request_id,
         "text": generated.text,
@@ -154,9 +154,9 @@ fn answer_json(answer: &router::SignedAnswer) -> Value {
         "tokens_estimated": generated.is_estimated,
         "finish_reason": generated.finish_reason.as_str(),
         "duration_ms": to_ms(answer.elapsed),
-        "queue_ms": to_ms(answer.queue_time),
+        "queue_ms": answer.times.waiting_ms(),
         "ttft_ms": to_ms(generated.time_to_first_token),
-        "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
+        "tokens_per_second": tokens_per_second,
         "envelope": answer.envelope.to_value(),
     })
 }

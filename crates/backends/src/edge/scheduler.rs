@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
+use bizra_domain::request_record::{Observer, Phase};
 use bizra_gateway::{
     EngineId, EngineSpec, ExceedsBudget, ModelId, Operation, Outcome, Progress, RequestId, RunId,
     SavedState, Scheduler, Start, Status, Submission,
@@ -372,7 +373,7 @@ impl Ticket {
         self.scheduler.wait_for(decision).await
     }
 
-    /// Queues a prepared request, and waits for a slot of `engine`.
+    /// Queues a prepared request, and waits for a slot of `engine`. Tells `observer` while its KV cache is restored.
     ///
     /// # Errors
     /// [`ServerError::Paused`] if it lost its place: call [`wait_for_memory`](Self::wait_for_memory) again.
@@ -380,10 +381,18 @@ impl Ticket {
         &self,
         engine: &ScheduledEngine,
         prepared: &PreparedRequest,
+        observer: &Observer,
     ) -> Result<Start, ServerError> {
         self.scheduler.update(|it| it.enqueue(self.id, engine.id, prepared.prompt.clone()));
         let decision = |it: &Scheduler| match it.status(self.id) {
-            Status::Queued => None,
+            Status::Queued => {
+                observer.enter(if it.is_restoring(self.id) {
+                    Phase::Restoring
+                } else {
+                    Phase::Queued
+                });
+                None
+            }
             Status::Running(start) => Some(Ok(start)),
             _ => Some(Err(ServerError::Paused)),
         };

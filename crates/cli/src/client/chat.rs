@@ -4,7 +4,7 @@ use bizra_terminal::error::CliError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{LOAD_TIMEOUT, NodeClient, NodeSseStream};
+use super::{LOAD_TIMEOUT, NodeClient, NodeSseStream, SseItem};
 
 /// Maximum tokens in a chat answer, since a small model may repeat itself endlessly.
 const CHAT_TOKENS_MAX: u32 = 4096;
@@ -39,8 +39,10 @@ pub(crate) fn drop_oldest_message_pair(messages: &mut Vec<ChatRequestMessage>) -
 pub(crate) struct ChatCompletionStream(NodeSseStream);
 
 /// Next part of a streamed answer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ChatChunk {
+    /// What the request is waiting for, such as its position in the queue.
+    pub wait: Option<String>,
     pub text: String,
     pub reasoning: String,
     /// Whether the answer ends here because of the token limit.
@@ -119,8 +121,14 @@ impl ChatCompletionStream {
     /// # Errors
     /// Fails if the stream times out, reports an error, or ends without a proof.
     pub(crate) async fn next(&mut self) -> Result<ChatChunk, CliError> {
-        // The final `[DONE]` is not JSON.
-        let event = self.0.next().await?.and_then(|it| serde_json::from_str(&it.data).ok());
+        let event = match self.0.next_event_or_comment().await? {
+            Some(SseItem::Comment(wait)) => {
+                return Ok(ChatChunk { wait: Some(wait), ..ChatChunk::default() });
+            }
+            // The final `[DONE]` is not JSON.
+            Some(SseItem::Event(event)) => serde_json::from_str(&event.data).ok(),
+            None => None,
+        };
         let Some(OpenAiEvent { choices, bizra, error }) = event else {
             return Err(NodeSseStream::ended_early_error());
         };
@@ -129,6 +137,7 @@ impl ChatCompletionStream {
         }
         let OpenAiChoice { delta, finish_reason } = choices.into_iter().next().unwrap_or_default();
         Ok(ChatChunk {
+            wait: None,
             text: delta.content.unwrap_or_default(),
             reasoning: delta.reasoning_content.unwrap_or_default(),
             is_truncated: finish_reason.as_deref() == Some("length"),

@@ -3,11 +3,13 @@
 use std::io::{IsTerminal, stderr};
 use std::path::Path;
 
+use bizra_domain::request_record::PhaseTimes;
 use bizra_os::private_file;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable::{escape_multiline_text, format_terminal_safe_json};
 use bizra_terminal::spinner::Spinner;
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::client::{
@@ -16,6 +18,8 @@ use crate::client::{
 use crate::commands::CommandOutputStreams;
 use crate::envelope::{self, EnvelopeVerifyOptions};
 use crate::generate::export_bundle;
+use crate::requests::{format_ms, phase_rows};
+use crate::show;
 
 /// Conversation with one model of a node.
 pub(super) struct InteractiveChat {
@@ -23,6 +27,8 @@ pub(super) struct InteractiveChat {
     /// Model name, or `auto` to let the node choose.
     pub(super) model: String,
     pub(super) system: Option<String>,
+    /// Whether the timings are printed after each answer.
+    pub(super) is_verbose: bool,
     /// Every user message, each followed by its answer.
     turns: Vec<ChatRequestMessage>,
     /// Number of leading `turns` that no longer fit the context window.
@@ -33,7 +39,15 @@ pub(super) struct InteractiveChat {
 
 impl InteractiveChat {
     pub(super) fn new(client: NodeClient, model: String, system: Option<String>) -> Self {
-        Self { client, model, system, turns: Vec::new(), dropped_turns: 0, last_signed: None }
+        Self {
+            client,
+            model,
+            system,
+            is_verbose: false,
+            turns: Vec::new(),
+            dropped_turns: 0,
+            last_signed: None,
+        }
     }
 
     /// Forgets all messages except the system prompt.
@@ -91,6 +105,9 @@ impl InteractiveChat {
         if answer.as_ref().is_some_and(|(_, is_truncated)| *is_truncated) {
             writeln!(output.errors, "(Truncated at the token limit.)")?;
         }
+        if let Some((response, _)) = answer.as_ref().filter(|_| self.is_verbose) {
+            write!(output.errors, "\n{}", format_timings(self.client.parse(response)?))?;
+        }
         if !text.is_empty() {
             self.turns.extend([question, ChatRequestMessage::new("assistant", &text)]);
         }
@@ -112,6 +129,9 @@ impl InteractiveChat {
         let (mut reasoning, mut is_truncated) = (String::new(), false);
         loop {
             let chunk = answer.next().await?;
+            if let Some((spinner, wait)) = spinner.as_ref().zip(chunk.wait) {
+                spinner.set_label(&format!("Waiting: {wait}"));
+            }
             if should_show_reasoning && !chunk.reasoning.is_empty() {
                 drop(spinner.take());
                 // Print reasoning dimmed on standard error, because standard output gets only the answer.
@@ -174,4 +194,27 @@ impl InteractiveChat {
         }
         Ok(())
     }
+}
+
+/// The part of an answer's `bizra` field that `--verbose` prints.
+#[derive(Debug, Deserialize)]
+struct Timings {
+    times: PhaseTimes,
+    tokens_per_second: f64,
+    cache_miss: Option<String>,
+    envelope: Value,
+}
+
+fn format_timings(Timings { times, tokens_per_second, cache_miss, envelope }: Timings) -> String {
+    let [prompt, completion] =
+        ["prompt_tokens", "completion_tokens"].map(|it| &envelope["payload"][it]);
+    let rows = [
+        Some(show::row![
+            "tokens",
+            format!("{prompt} in, {completion} out at {tokens_per_second:.1} tokens/s")
+        ]),
+        cache_miss.map(|it| show::row!["cache miss", it]),
+        Some(show::row!["total", format!("{:>7}", format_ms(times.total_ms()))]),
+    ];
+    show::format_table(&rows.into_iter().flatten().chain(phase_rows(&times)).collect::<Vec<_>>())
 }

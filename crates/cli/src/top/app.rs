@@ -9,6 +9,7 @@ use bizra_api::federation::PeerListResponse;
 use bizra_api::health::Health;
 use bizra_api::inference::DiscoveredModel;
 use bizra_api::ws::EventFrame;
+use bizra_domain::request_record::RequestState;
 use bizra_terminal::error::CliError;
 use ratatui::crossterm::event::{Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::widgets::TableState;
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 use crate::top::chat::{ChatSubmission, ChatTabState};
 use crate::top::feed::{NodeUpdate, PolledResponse};
 use crate::top::input::LineInput;
+use crate::top::requests::RequestsView;
 use crate::top::tree::ActorTreeView;
 
 /// Maximum events kept for the log view; the oldest are dropped first.
@@ -38,15 +40,17 @@ pub(super) enum DashboardTab {
     Chat,
     Machines,
     Log,
+    Requests,
 }
 
 impl DashboardTab {
-    pub(super) const ALL: [(Self, &'static str); 5] = [
+    pub(super) const ALL: [(Self, &'static str); 6] = [
         (Self::Node, "Node"),
         (Self::Actors, "Actors"),
         (Self::Chat, "Chat"),
         (Self::Machines, "Machines"),
         (Self::Log, "Log"),
+        (Self::Requests, "Requests"),
     ];
 
     fn advance_by(self, steps: usize) -> Self {
@@ -54,12 +58,17 @@ impl DashboardTab {
     }
 }
 
-/// Modal dialog of the dashboard: help, a fault confirmation or a token prompt.
+/// Modal dialog of the dashboard: help, a confirmation or a token prompt.
 #[derive(Debug)]
 pub(super) enum Dialog {
     Help,
     /// Confirmation before injecting a fault into the named actor.
     ConfirmFault(String),
+    /// Confirmation before cancelling a request.
+    ConfirmCancel {
+        id: String,
+        account: String,
+    },
     /// Prompt for the API token, shown after the authentication error `reason`. If `actor` is set, the user is then
     /// asked again to confirm injecting a fault into that actor.
     Token {
@@ -74,6 +83,10 @@ pub(super) enum Dialog {
 pub(super) enum UiAction {
     Quit,
     InjectFault(String),
+    CancelRequest {
+        id: String,
+        account: String,
+    },
     /// Use this API token for all further requests.
     UseToken(String),
     SendChat(ChatSubmission),
@@ -110,6 +123,8 @@ pub(super) struct Dashboard {
     pub(super) shows_details: bool,
     /// Text field for filtering actors by name; `None` unless it is being edited.
     pub(super) search: Option<LineInput>,
+
+    pub(super) requests: RequestsView,
 
     pub(super) chat: ChatTabState,
     pub(super) draft: LineInput,
@@ -155,6 +170,7 @@ impl Dashboard {
                     Ok(PolledResponse::Models(list)) => self.models = list.models,
                     Ok(PolledResponse::Backends(list)) => self.backends = list.backends,
                     Ok(PolledResponse::Peers(list)) => self.peers = Some(list),
+                    Ok(PolledResponse::Requests(page)) => self.requests.page = Some(page),
                     Err(error) => self.notice = error.to_text(),
                 }
             }
@@ -256,9 +272,10 @@ impl Dashboard {
                 && self.handle_actors_key(key, is_ctrl_pressed) => {}
             KeyCode::Char('q') => return Some(UiAction::Quit),
             KeyCode::Char('?' | 'h') => self.dialog = Some(Dialog::Help),
-            KeyCode::Char(digit @ '1'..='5') => {
+            KeyCode::Char(digit @ '1'..='6') => {
                 self.tab = DashboardTab::default().advance_by(digit as usize - '1' as usize);
             }
+            code if self.tab == DashboardTab::Requests => self.handle_requests_key(code),
             code if self.tab == DashboardTab::Log => apply_scroll_key(&mut self.log_scroll, code),
             _ => {}
         }
@@ -270,8 +287,12 @@ impl Dashboard {
             (Dialog::ConfirmFault(actor), KeyCode::Char('y' | 'Y')) => {
                 return Some(UiAction::InjectFault(actor));
             }
+            (Dialog::ConfirmCancel { id, account }, KeyCode::Char('y' | 'Y')) => {
+                return Some(UiAction::CancelRequest { id, account });
+            }
             // Any other key closes these.
-            (Dialog::Help | Dialog::ConfirmFault(_), _) | (_, KeyCode::Esc) => {}
+            (Dialog::Help | Dialog::ConfirmFault(_) | Dialog::ConfirmCancel { .. }, _)
+            | (_, KeyCode::Esc) => {}
             (Dialog::Token { input, actor, .. }, KeyCode::Enter) => {
                 // Confirm the pending fault again, now with the token.
                 self.dialog = actor.map(Dialog::ConfirmFault);
@@ -283,6 +304,24 @@ impl Dashboard {
             }
         }
         None
+    }
+
+    fn handle_requests_key(&mut self, code: KeyCode) {
+        match code {
+            KeyCode::Up | KeyCode::Char('k') => self.requests.move_selection(-1),
+            KeyCode::Down | KeyCode::Char('j') => self.requests.move_selection(1),
+            KeyCode::Enter => self.requests.shows_details ^= true,
+            KeyCode::Esc => self.requests.shows_details = false,
+            KeyCode::F(9) | KeyCode::Char('x') => {
+                let running =
+                    self.requests.selected().filter(|it| it.1.state == RequestState::Running);
+                self.dialog = running.map(|(_, it)| Dialog::ConfirmCancel {
+                    id: it.id.clone(),
+                    account: it.account.clone(),
+                });
+            }
+            _ => {}
+        }
     }
 
     fn handle_search_key(&mut self, key: KeyEvent) {

@@ -45,6 +45,8 @@ pub(super) struct ChatStreamEvent(pub(super) u64, pub(super) ChatStreamPayload);
 #[derive(Debug)]
 pub(super) enum ChatStreamPayload {
     Text(String),
+    /// What the request is waiting for.
+    Wait(String),
     /// End of the answer, with its signed envelope: the `bizra` field of the stream's last chunk.
     Proof(Value),
     Failed(CliError),
@@ -61,6 +63,8 @@ pub(super) struct ChatSubmission {
 #[derive(Debug, Default)]
 pub(super) struct ChatTabState {
     pub(super) messages: Vec<ChatEntry>,
+    /// What the latest request is waiting for, as the node has said.
+    pub(super) wait: Option<String>,
     /// Sequence number of the latest request, used to discard late events of earlier ones.
     request_number: u64,
 }
@@ -88,6 +92,7 @@ impl ChatTabState {
         self.messages.push(empty_answer);
         let surplus = self.messages.len().saturating_sub(MESSAGES_MAX);
         self.messages.drain(..surplus);
+        self.wait = None;
         self.request_number += 1;
         ChatSubmission { request_number: self.request_number, model: model.to_owned(), messages }
     }
@@ -111,6 +116,7 @@ impl ChatTabState {
         let Some(answer) = self.messages.last_mut() else { return };
         match payload {
             ChatStreamPayload::Text(text) => answer.text.push_str(&text),
+            ChatStreamPayload::Wait(wait) => self.wait = Some(wait),
             ChatStreamPayload::Proof(proof) => {
                 let (text, is_valid) = verify_answer_proof(&proof, &answer.text, Timestamp::now());
                 answer.status = ChatAnswerStatus::Complete(text, is_valid);
@@ -186,6 +192,12 @@ async fn stream_chat_attempt(
     let mut answer = client.chat(model, messages).await?;
     loop {
         let chunk = answer.next().await?;
+        if let Some(wait) =
+            chunk.wait.or((!chunk.reasoning.is_empty()).then(|| "reasoning".to_owned()))
+        {
+            let _ =
+                events.send(ChatStreamEvent(request_number, ChatStreamPayload::Wait(wait))).await;
+        }
         if !chunk.text.is_empty() {
             let text = ChatStreamPayload::Text(chunk.text);
             let _ = events.send(ChatStreamEvent(request_number, text)).await;

@@ -7,6 +7,7 @@ use bizra_api::backends::BackendStatusList;
 use bizra_api::federation::PeerListResponse;
 use bizra_api::health::Health;
 use bizra_api::inference::DiscoveredModelList;
+use bizra_api::requests::RequestPage;
 use bizra_api::ws::EventFrame;
 use bizra_terminal::error::CliError;
 use reqwest::Method;
@@ -24,6 +25,7 @@ pub(super) enum PolledResponse {
     Models(DiscoveredModelList),
     Backends(BackendStatusList),
     Peers(PeerListResponse),
+    Requests(RequestPage),
 }
 
 /// Polling rule for a resource: its path, the interval in seconds, the event topic that triggers an early poll, and the
@@ -36,12 +38,13 @@ type PollRule = (
 );
 
 #[rustfmt::skip]
-const POLL_RULES: [PollRule; 5] = [
+const POLL_RULES: [PollRule; 6] = [
     (&["health"], 2, "actors", |client, it| client.parse(it).map(PolledResponse::Health)),
     (&["actors"], 2, "actors", |client, it| client.parse(it).map(PolledResponse::Actors)),
-    (&["inference", "models"], 10, "models", |client, it| client.parse(it).map(PolledResponse::Models)),
+    (&["inference", "models"], 2, "models", |client, it| client.parse(it).map(PolledResponse::Models)),
     (&["inference", "backends"], 5, "inference", |client, it| client.parse(it).map(PolledResponse::Backends)),
     (&["federation", "peers"], 10, "federation", |client, it| client.parse(it).map(PolledResponse::Peers)),
+    (&["requests"], 1, "inference", |client, it| client.parse(it).map(PolledResponse::Requests)),
 ];
 
 /// Event topics shown in the log view.
@@ -140,6 +143,8 @@ async fn poll_resource(
     let started_at = Instant::now();
     let NodeResponse { status, body } = client.send(Method::GET, path, None, POLL_TIMEOUT).await?;
     let response = match (status, parse(client, &body)) {
+        // A guest has no requests to see, but can use the other views.
+        (401 | 403, _) if path == ["requests"] => return Ok(()),
         (401 | 403, _) => return Err(CliError::ErrorResponse { status, body }),
         // An unhealthy node responds with 503 and a normal health body.
         (200, response) | (503, response @ Ok(PolledResponse::Health(_))) => response,

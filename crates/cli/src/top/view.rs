@@ -11,27 +11,28 @@ use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Position, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
-use ratatui::widgets::{Block, Clear, Row, Sparkline, Table};
+use ratatui::widgets::{Block, Clear, Row, Sparkline, Table, TableState};
 
 use crate::top::app::{Dashboard, DashboardTab, Dialog};
 use crate::top::chat::{ChatAnswerStatus, wrap_text};
 use crate::top::input::LineInput;
-use crate::{federation, show};
+use crate::top::requests::{LEGEND, format_engines};
+use crate::{federation, requests, show};
 
 const HELP: &str = "\
 Everywhere
   Tab, Shift-Tab      next view, previous view
-  1 2 3 4 5           go to view (unless typing)
+  1 to 6              go to view (unless typing)
   F1 or ?             this help
   F10, q or Ctrl-C    quit
 
-Actors
+Actors and requests
   Up Down k j         select
   Space Left Right    fold and unfold a group
-  Enter               details: messages, failures
+  Enter               details
   / or F3             find by name; Esc clears the filter
   s or F6             sort
-  F9 or Ctrl-K        inject a fault (asks to confirm)
+  F9 or Ctrl-K        inject a fault; F9 or x cancels a request
 
 Chat
   Enter               send
@@ -93,6 +94,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut Dashboard) {
         DashboardTab::Chat => draw_chat(frame, body, app),
         DashboardTab::Machines => draw_peer_table(frame, body, app),
         DashboardTab::Log => draw_event_log(frame, body, app),
+        DashboardTab::Requests => draw_requests(frame, body, app),
     }
     draw_footer(frame, footer, app);
     draw_dialog(frame, app);
@@ -144,6 +146,9 @@ fn draw_footer(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
             ("Tab", "next view"),
             ("F1", "help"),
         ],
+        DashboardTab::Requests => {
+            &[("Enter", "details"), ("x", "cancel"), ("?", "help"), ("q", "quit")]
+        }
         DashboardTab::Log => &[("PgUp", "scroll"), ("End", "latest"), ("?", "help"), ("q", "quit")],
     };
     let spans = keys.iter().flat_map(|(key, action)| {
@@ -338,7 +343,7 @@ fn draw_chat(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         }
         let (status_text, status_color) = match &message.status {
             ChatAnswerStatus::Pending if message.text.is_empty() => {
-                ("thinking", StatusColor::Muted)
+                (app.chat.wait.as_deref().unwrap_or("waiting for the model"), StatusColor::Muted)
             }
             ChatAnswerStatus::Pending => ("", StatusColor::Muted),
             ChatAnswerStatus::Complete(status_text, true) => {
@@ -379,6 +384,36 @@ fn visible_lines<'a>(
     lines.truncate(lines.len() - *lines_from_bottom);
     lines.drain(..lines.len().saturating_sub(height));
     Text::from(lines)
+}
+
+fn draw_requests(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
+    if app.requests.page.is_none() {
+        return frame
+            .render_widget("Requests are shown only with the node's token or an API key.", area);
+    }
+    let (engines, selected) = (format_engines(&app.models), app.requests.selected());
+    let details = selected.filter(|_| app.requests.shows_details).map(|it| requests::explain(it.1));
+    let details = details.map_or(vec![LEGEND.to_owned()], |it| wrap_text(&it, area.width.into()));
+    let height =
+        |lines: usize, max: u16| Constraint::Length(u16::try_from(lines).unwrap_or(max).min(max));
+    let [engines_area, table_area, details_area] = Layout::vertical([
+        height(engines.lines().count(), area.height / 4),
+        Constraint::Min(0),
+        height(details.len(), area.height.saturating_sub(6)),
+    ])
+    .areas(area);
+    frame.render_widget(Text::raw(engines), engines_area);
+    let table = app.requests.format_table();
+    let mut rows = table.lines().map(|it| Row::new([it]));
+    let header = rows.next().unwrap_or_default().style(BOLD);
+    let table =
+        Table::new(rows, [Constraint::Fill(1)]).header(header).row_highlight_style(REVERSED);
+    let mut state = TableState::new().with_selected(selected.map(|it| it.0));
+    // A header panics outside the screen.
+    if table_area.height > 1 {
+        frame.render_stateful_widget(table, table_area, &mut state);
+    }
+    frame.render_widget(Text::from_iter(details), details_area);
 }
 
 fn draw_peer_table(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
@@ -441,6 +476,15 @@ fn draw_dialog(frame: &mut Frame<'_>, app: &Dashboard) {
                 ),
             )
         }
+        Dialog::ConfirmCancel { account, .. } => {
+            let account = printable::escape_line(account);
+            (
+                " Cancel it? ",
+                format!(
+                    "The request of {account} ends with an error.\n\ny: confirm    any other key: keep it"
+                ),
+            )
+        }
         Dialog::Token { reason, .. } => {
             let hint = "Run `bizra token` on the node's machine to print it. Esc: skip.";
             (" API token required ", format!("{}\n{hint}\n\n", printable::escape_line(reason)))
@@ -489,6 +533,8 @@ fn as_millis_f64(duration: Duration) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use bizra_api::requests::RequestPage;
+    use bizra_domain::request_record::{Phase, PhaseTimes, RequestRecord};
     use bizra_terminal::error::CliError;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
@@ -523,6 +569,9 @@ mod tests {
         let model = json!({
             "name": MODEL, "backend": "edge", "available": true, "loaded": true, "tier": "Edge",
             "calls_tools": false, "reads_images": false, "decides": false, "capabilities": [], "last_seen": 0,
+            "gpu_bytes": 6_000_000_000_u64,
+            "engine": { "slots": 4, "running": 1, "kv_capacity_tokens": 8192, "kv_running_tokens": 2048,
+                "kv_idle_tokens": 1024, "gpu_total_bytes": 24_000_000_000_u64 },
         });
         let backend = json!({
             "name": "edge", "in_flight": 1, "queued": 0, "ttft_ms_p50": 12.5, "kind": "edge",
@@ -535,6 +584,15 @@ mod tests {
         });
         let event = json!({ "topic": "actors", "seq": 1, "at": 1_767_225_600_123_i64,
             "data": { "name": "edge", "what": "failed", "incarnation": 1, "reason": "no\r more" } });
+        let request = RequestRecord {
+            account: "ann".to_owned(),
+            model: Some(MODEL.to_owned()),
+            phase: Phase::Prefill,
+            waiting_for: Some("reading the prompt".to_owned()),
+            times: PhaseTimes { queued_ms: 3000.0, prefill_ms: 1000.0, ..PhaseTimes::default() },
+            ..RequestRecord::default()
+        };
+        app.requests.page = Some(RequestPage { running: vec![request], ..RequestPage::default() });
         app.apply_node_update(NodeUpdate::Connected("http://127.0.0.1:3001".to_owned()));
         app.apply_node_update(NodeUpdate::Event(from_value(event).unwrap()));
         for response in [

@@ -301,9 +301,9 @@ impl From<InferenceError> for PeerInferenceFailure {
                 Self::Unsupported { field: field.to_owned(), reason }
             }
             InferenceError::TooLong { tokens, context } => Self::TooLong { tokens, context },
-            InferenceError::Rejected(_) | InferenceError::Refused { .. } => {
-                Self::Rejected { reason }
-            }
+            InferenceError::Rejected(_)
+            | InferenceError::Stopped(_)
+            | InferenceError::Refused { .. } => Self::Rejected { reason },
             InferenceError::Provider(error) if error.is_caused_by_request() => {
                 Self::Rejected { reason }
             }

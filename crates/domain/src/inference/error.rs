@@ -315,6 +315,9 @@ pub enum InferenceError {
     /// The caller cancelled the request.
     #[error("cancelled")]
     Cancelled,
+    /// Somebody cancelled the request, or its conversation is stopped, at its limit or stuck. A retry would not help.
+    #[error("{0}")]
+    Stopped(String),
     /// A peer failed in the middle of its answer, and no other backend could take over. The text names the peer and the
     /// cause.
     #[error("{0}")]

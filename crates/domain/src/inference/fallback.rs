@@ -95,6 +95,8 @@ pub enum FallbackReason {
     NotAllowed,
     /// Another model of the chain has the conversation's prompt cache and reasoning state.
     Conversation,
+    /// The conversation is in a loop with this model.
+    Loop,
 }
 
 impl FallbackReason {
@@ -130,6 +132,7 @@ impl FallbackReason {
             | Error::Refused { .. }
             | Error::DiskFull(_)
             | Error::Timeout
+            | Error::Stopped(_)
             | Error::Cancelled => return None,
         })
     }
@@ -147,6 +150,7 @@ impl FallbackReason {
             Self::UnknownModel => "unknown_model",
             Self::NotAllowed => "not_allowed",
             Self::Conversation => "conversation",
+            Self::Loop => "loop",
         }
     }
 }
@@ -196,6 +200,17 @@ impl FallbackChain {
         };
         let wait = alias.wait_seconds.map(Duration::from_secs);
         Self { pending: models.into(), wait, passed_over: skipped, errors: Vec::new() }
+    }
+
+    /// Moves the models that a conversation has `left` because of a loop to the end. Returns whether there is another.
+    pub fn postpone(&mut self, left: &[String]) -> bool {
+        self.pending.make_contiguous().sort_by_key(|it| left.contains(it));
+        self.passed_over.retain(|it| !left.contains(&it.model));
+        let reason = FallbackReason::Loop.as_str();
+        let postponed = self.pending.iter().filter(|it| left.contains(it));
+        self.passed_over
+            .extend(postponed.map(|it| ModelFallback { model: it.clone(), reason: reason.into() }));
+        self.pending.front().is_some_and(|it| !left.contains(it))
     }
 
     /// Returns the model whose turn it is.

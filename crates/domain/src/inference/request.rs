@@ -381,6 +381,9 @@ impl RawInferenceRequest {
             is_max_tokens_implicit: self.max_tokens.is_none_or(|it| it < 0)
                 && resolve_max_tokens(self.max_tokens, limits)?
                     == RequestLimits::default().max_tokens_max,
+            is_max_tokens_lowered: self
+                .max_tokens
+                .is_some_and(|it| usize::try_from(it).is_ok_and(|it| it > limits.max_tokens_max)),
             complexity,
             estimated_prompt_tokens: None,
             max_tokens: match self.max_tokens {

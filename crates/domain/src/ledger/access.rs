@@ -11,6 +11,8 @@ use super::{
 };
 use crate::pattern::document::MemoryAccessScope;
 use crate::rate::ClientIdentity;
+use crate::request_record::conversations::{ConversationRules, lower_limit};
+use crate::request_record::repetition::LoopPolicy;
 
 /// What the limits of a client's account and key together allow. The default is that of a client without limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -157,6 +159,22 @@ impl ApiKeyRegistry {
             never_external: limits.never_external || own.never_external,
             memory: limits.memory || own.memory,
             preferences: limits.preferences || own.preferences,
+        }
+    }
+
+    /// Returns the limits on each conversation of a client. `on_loop` applies unless its account has a policy.
+    pub fn conversation_rules(
+        &self,
+        client: ClientIdentity,
+        on_loop: LoopPolicy,
+    ) -> ConversationRules {
+        let unlimited = ApiKeyLimits::default();
+        let account = self.account_for_client(client).map_or(&unlimited, |it| &it.limits);
+        let key = self.key_for_client(client).map_or(&unlimited, |(_, key)| &key.limits);
+        ConversationRules {
+            on_loop: account.on_loop.unwrap_or(on_loop).max(key.on_loop.unwrap_or_default()),
+            tokens_max: lower_limit(account.tokens_per_conversation, key.tokens_per_conversation),
+            usd_max: lower_limit(account.usd_per_conversation, key.usd_per_conversation),
         }
     }
 

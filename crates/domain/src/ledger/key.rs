@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 use super::Usd;
 use crate::gossip::roster::{is_peer_id_or_node_id, public_key_from_peer_id};
 use crate::name::is_ascii_identifier;
+use crate::request_record::repetition::LoopPolicy;
 
 /// Prefix of every API key, which distinguishes a real key from the dummy value that clients send when no key is
 /// needed.
@@ -85,6 +86,17 @@ pub struct ApiKeyLimits {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<f64>, minimum = 0, maximum = 1_000_000)]
     pub usd_per_month: Option<Usd>,
+    /// Prompt and completion tokens after which a conversation gets no further turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 1_000_000_000_000_u64)]
+    pub tokens_per_conversation: Option<u64>,
+    /// Cost at cloud providers, in US dollars, after which a conversation gets no further turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<f64>, minimum = 0, maximum = 1_000_000)]
+    pub usd_per_conversation: Option<Usd>,
+    /// Reaction to a conversation that is stuck; the default is `requests.on_loop`. A key can only make it stricter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_loop: Option<LoopPolicy>,
     /// Rate limit in requests per minute, which is also the burst size.
     #[schema(minimum = 1, maximum = 1_000_000)]
     pub requests_per_minute: Option<u32>,
@@ -173,6 +185,11 @@ impl ApiKeyLimits {
             (
                 self.tokens_per_day <= Some(1_000_000_000_000),
                 "tokens_per_day",
+                "must be at most 1000000000000",
+            ),
+            (
+                self.tokens_per_conversation <= Some(1_000_000_000_000),
+                "tokens_per_conversation",
                 "must be at most 1000000000000",
             ),
             (

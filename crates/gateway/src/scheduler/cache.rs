@@ -99,7 +99,7 @@ impl Scheduler {
         } else if let Some(state) = saved {
             // Unlike a prompt, a restore fails if the space is not free yet.
             if is_space_free {
-                self.begin_restore(engine_id, slot, state);
+                self.begin_restore(engine_id, slot, state, id);
             }
         } else {
             self.start(engine_id, slot, id, reserved, shared);
@@ -167,7 +167,7 @@ impl Scheduler {
         self.charge(id, START_WORK + restore_work);
     }
 
-    fn begin_restore(&mut self, engine: EngineId, slot: usize, state: SavedState) {
+    fn begin_restore(&mut self, engine: EngineId, slot: usize, state: SavedState, id: RequestId) {
         if self.operation.is_some() {
             return;
         }
@@ -177,6 +177,7 @@ impl Scheduler {
             let conversation = Some(state.conversation.clone());
             *target = Slot { conversation, last_use, is_restored: true, ..Slot::default() };
         }
+        self.restored_for = Some(id);
         self.states.mark_used(state.id);
         self.begin(Operation::Restore { engine, slot, state });
     }

@@ -23,7 +23,9 @@ use bizra_domain::request_record::{Observer, Phase};
 use bizra_engine::demo::{DEMO_MODEL_NAME, DEMO_NOTE};
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::ModelSource;
-use bizra_gateway::{EngineSpec, ExceedsBudget, ModelId, ModelSpec, Scheduler, Submission};
+use bizra_gateway::{
+    EngineSpec, ExceedsBudget, ModelId, ModelSpec, Scheduler, SlotUsage, Submission,
+};
 use bizra_models::scanner::ModelScanner;
 use bizra_models::tuning::{EngineBreakEvenTable, measure_prefill_and_decode_times};
 use bizra_models::{ModelFileLock, ModelStore, lock_model_file};
@@ -213,6 +215,8 @@ pub(super) enum ModelLoadStatus {
         expires_in: Option<Duration>,
         /// The context window in tokens, if llama.cpp runs it. The built-in engine hands longer requests over.
         context_tokens: Option<usize>,
+        /// Use of its slots and its KV cache.
+        usage: Option<SlotUsage>,
     },
     /// Cannot be loaded, with the reason.
     Unusable(String),
@@ -504,7 +508,8 @@ impl ModelCache {
                 let is_llama_cpp =
                     key.program.is_some() && key.purpose != EngineProcessPurpose::BuiltIn;
                 let context_tokens = is_llama_cpp.then(|| it.engine.process.context_tokens());
-                Some(ModelLoadStatus::Loaded { expires_in, context_tokens })
+                let usage = self.scheduler.read(|it| it.slot_usage(key.id()));
+                Some(ModelLoadStatus::Loaded { expires_in, context_tokens, usage })
             }
             ModelLoadState::Loading => Some(ModelLoadStatus::Loading),
             ModelLoadState::Failed(reason) => Some(ModelLoadStatus::Unusable(reason.clone())),
@@ -776,7 +781,8 @@ impl ModelCache {
                 let (ticket, now) = (&lease.ticket, jiff::Timestamp::now());
                 let start = |request| async move {
                     let prepared = Arc::clone(&engine.process).prepare(&request, now).await?;
-                    let start = ticket.wait_for_slot(&engine, &prepared).await?;
+                    let start =
+                        ticket.wait_for_slot(&engine, &prepared, &Observer::default()).await?;
                     ticket.run(&engine, prepared, start).await
                 };
                 measure_prefill_and_decode_times(start).await.ok()

@@ -20,7 +20,7 @@ use crate::http::stream::{ScriptedApp, start_scripted_app};
 fn parse_error(answer: &TestResponse) -> (u16, &str, &str) {
     let json = &answer.json;
     let error = json["error"].as_object().unwrap_or_else(|| panic!("no error: {json}"));
-    assert_eq!(json.as_object().unwrap().len(), 1, "{json}");
+    assert!(json.as_object().unwrap().len() == 2 && json["request_id"].is_string(), "{json}");
     let keys: Vec<&str> = error.keys().map(String::as_str).filter(|key| *key != "bizra").collect();
     assert_eq!(keys.len(), 4, "{json}");
     assert!(error["message"].as_str().is_some_and(|message| !message.is_empty()), "{json}");
