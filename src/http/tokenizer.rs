@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
 use crate::http::body::JsonBody;
-use crate::http::error::{ApiError, invalid_field};
+use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::GenerationRequestContext;
 use crate::http::openai::models::AUTO;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
@@ -48,6 +48,10 @@ pub(in crate::http) struct TokenizeRequest {
     add_special_tokens: Option<bool>,
     /// llama.cpp's name for `add_special_tokens`.
     add_special: Option<bool>,
+    /// llama.cpp's request for the text of each token, which is not supported.
+    with_pieces: Option<bool>,
+    /// vLLM's name for `with_pieces`.
+    return_token_strs: Option<bool>,
 }
 
 /// The tokens of a text.
@@ -109,6 +113,14 @@ pub(super) async fn tokenize(
     context: GenerationRequestContext,
     JsonBody(request): JsonBody<TokenizeRequest>,
 ) -> Result<Json<TokenizeResponse>, ApiError> {
+    for (name, value) in
+        [("with_pieces", request.with_pieces), ("return_token_strs", request.return_token_strs)]
+    {
+        if value == Some(true) {
+            let error = "the text of each token is not offered; send its id to /detokenize";
+            return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
+        }
+    }
     let adds_special =
         request.add_special_tokens.or(request.add_special).unwrap_or(request.prompt.is_some());
     let error = "prompt or content is required; /v1/messages/count_tokens estimates a chat";
