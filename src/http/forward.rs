@@ -375,7 +375,7 @@ impl ResponseEncoder for ForwardingEncoder {
 
     fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
         if let Some(writer) = self.writer.as_mut().filter(|_| self.api == Api::Responses) {
-            return writer.responses_failure(responses::to_stream_error_json(&error));
+            return writer.responses_failure(responses::to_stream_error_json(&error, request_id));
         }
         let events = self.translating.encode_stream_error(error, request_id);
         self.own_events(events)

@@ -47,7 +47,7 @@ pub struct SignedAnswer {
     pub times: PhaseTimes,
     /// Speed after the first token, if it could be measured.
     pub tokens_per_second: Option<f64>,
-    /// Why the prompt cache of the turn before was not reused.
+    /// Reason why the prompt cache of the turn before was not reused.
     pub cache_miss: Option<String>,
     /// Number of images in the chat history replaced by text notes, because no eligible model supports vision.
     pub omitted_images: usize,
@@ -68,7 +68,7 @@ pub struct SignedAnswer {
 /// Streaming update sent before the answer is complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GenerationProgress {
-    /// What the request is waiting for. Sent about once a second while that is known.
+    /// Reason why the request is waiting. Sent about once a second while that is known.
     Waiting(Wait),
     /// Next chunk of the answer.
     Chunk(AnswerChunk),

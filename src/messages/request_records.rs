@@ -212,9 +212,9 @@ impl RequestTracker {
         let mut turn = prompt.map(|prompt| {
             let (random_id, conversations) =
                 (self.hasher.hash_one(arrival), &mut requests.conversations);
-            let (turn, summary) =
-                conversations.begin_turn(&owner, session, prompt, random_id, &mut record);
-            refusal = summary.check_limits(&rules).err();
+            let turn;
+            (turn, refusal) =
+                conversations.begin_turn(&owner, session, prompt, rules, random_id, &mut record);
             turn
         });
         let running = Arc::new(RunningRequest {
@@ -436,6 +436,13 @@ impl TrackedRequest {
             record.cache_miss = miss.map(|it| it.to_string());
             (record.clone(), miss)
         });
+        // After a repetition, the retry is meant to go to the next model.
+        if let (Some(turn), Some(&reason), None) =
+            (&self.turn, self.running.cancel_reason.get(), answer)
+            && (reason != REPEATED_TEXT || self.running.on_loop == LoopPolicy::Stop)
+        {
+            requests.conversations.refuse_retry(turn, reason, clock::now_ms());
+        }
         requests.running.remove(&self.arrival);
         let stored = StoredRecord { record, client_error: self.client_error.take() };
         requests.push_ended(self.running.owner.clone(), stored);

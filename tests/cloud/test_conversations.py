@@ -8,7 +8,7 @@ import sys
 import threading
 
 import pytest
-from harness import eventually
+from harness import eventually, request
 from playwright.sync_api import expect, sync_playwright
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "it/python"))
@@ -84,6 +84,25 @@ def test_the_turn_that_reaches_a_limit_is_the_last(node, cloud, limit, model, tu
     assert turn(node, 1, model=model, key=key)[0] == 200
 
 
+def test_a_limit_that_the_first_turn_reaches_outlasts_a_restart(node, cloud):
+    key = node.create_key("ann", usd_per_conversation=0.01)
+    assert turn(node, 1, key=key)[0] == 200
+    node.process.terminate()
+    node.process.wait()
+    assert turn(node.start(), 2, key=key)[0] == 400
+    assert "no record" in node.cli("requests", "unknown", exit_code=1)
+
+
+def test_the_retry_of_a_cancelled_request_is_refused(node, cloud):
+    release = threading.Event()
+    cloud.halfway = lambda body: release.wait(60)
+    response = node.open(CHAT, request("a", stream=True))
+    node.cli("requests", response.headers["x-request-id"], "--cancel")
+    assert b"cancelled" in response.read()
+    release.set()
+    assert [node.chat("a", it)[0] for it in ("Hello.", "Something else.")] == [400, 200]
+
+
 def test_a_stop_ends_a_running_turn_whose_cost_still_counts(node, cloud):
     session, release = {"x-session-id": "s"}, threading.Event()
     cloud.halfway = lambda body: release.wait(60)
@@ -134,11 +153,12 @@ def test_an_answer_that_repeats_itself_is_reported_moved_or_stopped(node, cloud)
     release = threading.Event()
     cloud.halfway = lambda body: body["max_tokens"] > 10 and release.wait(60)
     assert chat("stop")["error"]["code"] == "STOPPED"
-    assert chat("stop", path="/v1/responses")["error"]["code"] == "invalid_prompt"
+    error = node.chat("chain", "Again.", key=keys["stop"], max_tokens=1000, stream=True, path="/v1/responses")[1]["error"]
+    assert (error["code"], error["request_id"]) == ("invalid_prompt", latest(node)["id"])
     assert chat("next_model")["error"]["type"] == "server_error"
     assert chat("next_model", 10)["bizra"]["envelope"]["payload"]["model"] == "b"
     assert chat("next_model")["error"]["code"] == "STOPPED"
-    assert node.chat("a", key=keys["stop"], max_tokens=1000)[0] == 200 and "repeats" in latest(node)["repetition"]
+    assert node.chat("a", "At once.", key=keys["stop"], max_tokens=1000)[0] == 200 and "repeats" in latest(node)["repetition"]
     release.set()
 
 

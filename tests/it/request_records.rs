@@ -108,6 +108,7 @@ async fn a_request_is_cancelled_by_the_owner_or_its_client_but_not_by_another_ac
     let _chunks = script_endless_answer(&setup.mock).await;
     drop(
         chat(&setup, &ann, "b", &with(hello(CHAT), json!({ "stream": true })))
+            .header("x-session-id", "not-a-retry")
             .send()
             .await
             .unwrap(),

@@ -128,7 +128,7 @@ pub struct GeneratedAnswer {
     /// Time in each phase, as in the request's record.
     #[serde(default)]
     pub times: PhaseTimes,
-    /// Why the prompt cache of the turn before was not reused.
+    /// Reason why the prompt cache of the turn before was not reused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_miss: Option<String>,
     /// Generated tokens per second.

@@ -130,17 +130,20 @@ pub(super) async fn run(
         return follow(&args, client, output).await;
     }
     let page = get_page(&args, client, args.limit).await?;
+    let is_missing =
+        args.id.is_some() && ["running", "ended"].iter().all(|it| page[it][0].is_null());
     output.print_response(client, &page, |RequestPage { running, ended, .. }: &RequestPage| {
         let records = running.iter().chain(ended);
         match &args.id {
             None if running.is_empty() && ended.is_empty() => "No requests.\n".to_owned(),
             None => show::format_rows(&HEADER, records.map(table_row)),
-            Some(id) if running.is_empty() && ended.is_empty() => format!(
+            Some(id) if is_missing => format!(
                 "There is no record of {id}. A request without a valid key gets none; search the node's log for its id.\n"
             ),
             Some(_) => records.map(explain).collect::<Vec<_>>().join("\n"),
         }
-    })
+    })?;
+    Ok(is_missing.into())
 }
 
 async fn get_page(args: &RequestsArgs, client: &NodeClient, limit: u16) -> Result<Value, CliError> {
@@ -235,7 +238,18 @@ fn table_row(record: &RequestRecord) -> Vec<String> {
 pub(super) fn note(record: &RequestRecord) -> Option<String> {
     let stuck = record.repetition.as_ref().map(|it| format!("stuck: {it}"));
     let miss = record.cache_miss.as_ref().map(|it| format!("cache miss: {it}"));
-    record.waiting_for.clone().or(stuck).or(miss)
+    let failed =
+        record.attempts.first().filter(|it| it.outcome != "unable" && record.attempts.len() > 1);
+    let retried = failed.map(|it| format!("retried after: {}", it.outcome));
+    let waits = record
+        .times
+        .by_phase()
+        .into_iter()
+        .filter(|it| !matches!(it.0, Phase::Prefill | Phase::Decoding | Phase::Node));
+    let waits = waits.filter(|it| it.1 > 1e3 && 2.0 * it.1 > record.times.total_ms());
+    let waits = waits.map(|it| format!("{} {}", it.0.as_str().replace('_', " "), format_ms(it.1)));
+    let notes: Vec<_> = waits.chain(retried).chain(stuck).chain(miss).collect();
+    record.waiting_for.clone().or((!notes.is_empty()).then(|| notes.join("; ")))
 }
 
 fn conversation_row(it: &ConversationSummary) -> Vec<String> {

@@ -60,14 +60,14 @@ impl Phase {
     }
 }
 
-/// What a request is waiting for, as its client is told.
+/// Reason why a request is waiting, as its client is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// It is queued behind this many requests.
+    /// Queued behind this many requests.
     Queue(usize),
-    /// Its model has been loading for this many seconds. Engines do not report how far they are.
+    /// The model has been loading for this many seconds. Engines do not report how far they are.
     Loading(u64),
-    /// Its saved KV cache is being restored.
+    /// The saved KV cache is being restored.
     Restoring,
     /// The engine has read `processed` of the prompt's `tokens`.
     Prefill {
@@ -208,7 +208,7 @@ pub struct RequestRecord {
     pub state: RequestState,
     /// The current phase, or the last one of a request that did not succeed.
     pub phase: Phase,
-    /// What a running request is waiting for, such as `position 2 in the queue`.
+    /// Reason why a running request is waiting, such as `position 2 in the queue`.
     pub waiting_for: Option<String>,
     /// Class of the error, such as `busy`, `denied`, `refused`, or `provider_401` for a provider's status.
     pub error_class: Option<String>,
@@ -220,7 +220,7 @@ pub struct RequestRecord {
     pub prompt_tokens: usize,
     /// Prompt tokens from the prompt cache, if the backend reports them.
     pub cached_tokens: Option<usize>,
-    /// Why the prompt cache of the turn before was not reused, such as `evicted` or `message 1 (system) changed`.
+    /// Reason why the prompt cache of the turn before was not reused, such as `evicted` or `message 1 (system) changed`.
     pub cache_miss: Option<String>,
     /// The loop that the conversation is in, or the repetition in the answer.
     pub repetition: Option<String>,

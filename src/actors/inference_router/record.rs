@@ -71,6 +71,8 @@ impl GenerationJob {
         let message = |error: &InferenceError| match error {
             // Its details quote the answer.
             InferenceError::Format(_) => "the answer does not have the required format".to_owned(),
+            // The node's own words, which an agent may have copied into its history.
+            InferenceError::Stopped(_) => error.to_string(),
             error => self.request.without_quotations(&error.to_string()),
         };
         let text = error.map(message);

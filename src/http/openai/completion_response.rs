@@ -237,7 +237,7 @@ pub(in crate::http) struct BizraResponseMetadata {
     ttft_ms: f64,
     /// Time in each phase, as in the request's record.
     times: PhaseTimes,
-    /// Why the prompt cache of the turn before was not reused.
+    /// Reason why the prompt cache of the turn before was not reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     cache_miss: Option<String>,
     /// Generation speed, in tokens per second.

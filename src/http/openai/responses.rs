@@ -1011,9 +1011,9 @@ impl ResponseEncoder for ResponsesEncoder {
         events + &self.encode_event(name, json!({ "response": response }))
     }
 
-    fn encode_stream_error(&mut self, error: ApiError, _: &str) -> String {
+    fn encode_stream_error(&mut self, error: ApiError, request_id: &str) -> String {
         let mut response = self.response_json("failed", Vec::new());
-        response["error"] = to_stream_error_json(&error);
+        response["error"] = to_stream_error_json(&error, request_id);
         self.encode_event("response.failed", json!({ "response": response }))
     }
 
@@ -1023,8 +1023,9 @@ impl ResponseEncoder for ResponsesEncoder {
 }
 
 /// Returns the field `error` of a response that failed while it was streamed.
-pub(in crate::http) fn to_stream_error_json(error: &ApiError) -> Value {
+pub(in crate::http) fn to_stream_error_json(error: &ApiError, request_id: &str) -> Value {
     let mut json = error_format::to_openai_json(error)["error"].take();
+    json["request_id"] = request_id.into();
     if matches!(error.code(), "REFUSED_BY_GATES" | "STOPPED") {
         // With any other code, Codex retries the request five times.
         json["code"] = "invalid_prompt".into();

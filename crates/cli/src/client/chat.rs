@@ -41,7 +41,7 @@ pub(crate) struct ChatCompletionStream(NodeSseStream);
 /// Next part of a streamed answer.
 #[derive(Debug, Default)]
 pub(crate) struct ChatChunk {
-    /// What the request is waiting for, such as its position in the queue.
+    /// Reason why the request is waiting, such as its position in the queue.
     pub wait: Option<String>,
     pub text: String,
     pub reasoning: String,

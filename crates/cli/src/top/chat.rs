@@ -45,7 +45,7 @@ pub(super) struct ChatStreamEvent(pub(super) u64, pub(super) ChatStreamPayload);
 #[derive(Debug)]
 pub(super) enum ChatStreamPayload {
     Text(String),
-    /// What the request is waiting for.
+    /// Reason why the request is waiting.
     Wait(String),
     /// End of the answer, with its signed envelope: the `bizra` field of the stream's last chunk.
     Proof(Value),
@@ -63,7 +63,7 @@ pub(super) struct ChatSubmission {
 #[derive(Debug, Default)]
 pub(super) struct ChatTabState {
     pub(super) messages: Vec<ChatEntry>,
-    /// What the latest request is waiting for, as the node has said.
+    /// Reason why the latest request is waiting, as the node has said.
     pub(super) wait: Option<String>,
     /// Sequence number of the latest request, used to discard late events of earlier ones.
     request_number: u64,

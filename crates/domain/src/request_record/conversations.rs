@@ -21,6 +21,13 @@ const OPENINGS_MAX: usize = 2048;
 /// Number of a conversation's latest turns that a request can continue. Subagents and regenerated answers branch off.
 const TURNS_MAX: usize = 8;
 
+/// Time for which a request that the node has ended is refused if it comes again, in milliseconds. Claude Code retries
+/// every error within a stream.
+const RETRY_REFUSAL_MS: u64 = 10_000;
+
+/// Maximum number of such requests.
+const RETRY_REFUSALS_MAX: usize = 256;
+
 /// Limits that an account or its key puts on each of its conversations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConversationRules {
@@ -89,7 +96,7 @@ impl ConversationSummary {
     ///
     /// # Errors
     /// The reason why not, and the remedy.
-    pub fn check_limits(&self, rules: &ConversationRules) -> Result<(), String> {
+    fn check_limits(&self, rules: &ConversationRules) -> Result<(), String> {
         let tokens = self.prompt_tokens.saturating_add(self.completion_tokens);
         let tokens_max = lower_limit(self.tokens_max, rules.tokens_max);
         let reason = match lower_limit(self.usd_max, rules.usd_max) {
@@ -156,6 +163,9 @@ pub struct OpenTurn {
     id: u64,
     prompt: PromptFingerprint,
     previous: Option<Turn>,
+    rules: ConversationRules,
+    /// Hash of the model, the session and the [`PromptFingerprint::retry_key`].
+    request_key: u64,
     /// Number of rounds that the conversation's present model is to blame for.
     pub rounds_max: usize,
     /// The reaction to the loop that it is in, if any.
@@ -175,6 +185,8 @@ pub struct Conversations {
     changed: BTreeSet<u64>,
     /// Those from before, whose write may still fail.
     storing: BTreeSet<u64>,
+    /// The [`OpenTurn::request_key`], the time and the reason of the last requests that the node has ended.
+    retry_refusals: VecDeque<(u64, i64, &'static str)>,
 }
 
 impl Default for Conversations {
@@ -185,6 +197,7 @@ impl Default for Conversations {
             ids_by_turn_key: HashMap::new(),
             changed: BTreeSet::new(),
             storing: BTreeSet::new(),
+            retry_refusals: VecDeque::new(),
         }
     }
 }
@@ -207,14 +220,16 @@ impl Conversations {
 
     /// Finds or creates the conversation of a request, and writes its id into `record`. It is the one that the client
     /// names as `session`, or else the one with the turn that `prompt` continues, or else a new one with `random_id`.
+    /// Also returns the reason why the turn may not run, if there is one.
     pub fn begin_turn(
         &mut self,
         owner: &str,
         session: Option<&str>,
         prompt: PromptFingerprint,
+        rules: ConversationRules,
         random_id: u64,
         record: &mut RequestRecord,
-    ) -> (OpenTurn, &ConversationSummary) {
+    ) -> (OpenTurn, Option<String>) {
         let keys = || prompt.previous_keys.iter().copied();
         let id = match session {
             Some(session) => stable_hash([owner.as_bytes(), session.as_bytes()]),
@@ -258,17 +273,32 @@ impl Conversations {
             _ => moved_after.map_or(usize::MAX, |it| summary.turns.saturating_sub(it) as usize),
         };
         let previous = previous.cloned();
+        let names = [record.model.as_deref(), session].map(|it| it.unwrap_or_default().as_bytes());
+        let request_key = prompt.retry_key() ^ stable_hash(names);
+        self.retry_refusals.retain(|it| record.started_ms.abs_diff(it.1) < RETRY_REFUSAL_MS);
+        let refusal = summary.check_limits(&rules).err().or_else(|| {
+            let (.., reason) = self.retry_refusals.iter().find(|it| it.0 == request_key)?;
+            Some(format!("{reason}. Change the request, or send it again in a few seconds"))
+        });
         (
             OpenTurn {
                 id,
                 prompt,
                 previous,
+                rules,
+                request_key,
                 rounds_max,
                 reaction: None,
                 left_models: left_models.clone(),
             },
-            summary,
+            refusal,
         )
+    }
+
+    /// Refuses the request of `turn`, which the node has ended for `reason`, if it comes again within ten seconds.
+    pub fn refuse_retry(&mut self, turn: &OpenTurn, reason: &'static str, now_ms: i64) {
+        self.retry_refusals.truncate(RETRY_REFUSALS_MAX - 1);
+        self.retry_refusals.push_front((turn.request_key, now_ms, reason));
     }
 
     /// Adds an ended request to its conversation, and returns why it missed the prompt cache, if it did.
@@ -342,6 +372,11 @@ impl Conversations {
             let unused =
                 oldest.keys.into_iter().filter(|key| turns.iter().all(|it| !it.keys.contains(key)));
             forget_keys(&mut self.ids_by_turn_key, unused, id);
+        }
+        // A restart must not lift a limit that the first turn has reached.
+        if summary.check_limits(&turn.rules).is_err() {
+            self.establish(id);
+            self.changed.insert(id);
         }
         let (answer, tier) = answer?;
         turn.prompt.cache_miss(turn.previous.as_ref()?, (answer, backend), tier)
@@ -465,8 +500,14 @@ mod tests {
                 PromptFingerprint::new(owner, &raw.validate(&RequestLimits::default()).unwrap());
             let mut record = RequestRecord::default();
             self.requests += 1;
-            let (turn, _) =
-                self.conversations.begin_turn(owner, None, prompt, self.requests, &mut record);
+            let (turn, _) = self.conversations.begin_turn(
+                owner,
+                None,
+                prompt,
+                Default::default(),
+                self.requests,
+                &mut record,
+            );
             let text = format!("answer {}", self.requests);
             messages.extend([ChatMessage::assistant(&text), ChatMessage::user(format!("{text}?"))]);
             let answer = GenerationResult {
@@ -501,6 +542,14 @@ mod tests {
             messages.drain(1..3);
             prop_assert_eq!(node.answer("ann", &mut messages), (id, Some(CacheMiss::MessageChanged(2, Role::User))));
         }
+    }
+
+    #[test]
+    fn an_answer_that_the_node_never_gave_starts_another_conversation() {
+        let (mut node, mut example) = (Node::default(), opening());
+        let (id, _) = node.answer("ann", &mut opening());
+        example.extend([ChatMessage::assistant("Hi"), ChatMessage::user("Another question")]);
+        assert_ne!(node.answer("ann", &mut example).0, id);
     }
 
     #[test]

@@ -19,6 +19,10 @@ pub const POLLING_REPEATS: usize = 60;
 /// Arguments in which tools take a command or a program.
 const COMMAND_FIELDS: [&str; 4] = ["command", "cmd", "code", "script"];
 
+/// Arguments that a model varies when it tries the same command again.
+const INCIDENTAL_FIELDS: [&str; 6] =
+    ["description", "justification", "explanation", "timeout", "timeout_ms", "yield_time_ms"];
+
 /// Longest cycle that is detected, in rounds.
 const CYCLE_ROUNDS_MAX: usize = 6;
 
@@ -57,18 +61,27 @@ fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).expect("the regex is valid")
 }
 
-/// The parts of a result that differ between two runs of one command. Counts and percentages show progress, and stay.
+/// The parts of any result that differ between two runs of one command: timings, and what agents add.
 static NOISE: LazyLock<Regex> = LazyLock::new(|| {
     let patterns = [
         // Without the alternative, each further match would search to the end again.
         r"<system-reminder>(?su:.*?)(?:</system-reminder>|\z)",
-        r"\b(?:\d+m)?\d+(?:[.,]\d+)? ?(?:[mnu]|(?u:\x{b5}))?s(?:ec(?:ond)?s?)?\b",
-        r#"\b(?:duration|elapsed|took|latency|after|timestamp|time|ts)(?:_\w+)?["':= ]{1,4}\d[\d.]*"#,
-        r"(?:\d{4}-\d\d-\d\d[T ])?\d\d?:\d\d:\d\d(?:[.,]\d+)?",
-        r#"\b(?:(?:chunk|request|trace|session|correlation)[ _-]?id|pid|seed)["':= ]{1,4}[\w-]+"#,
+        r"\b(?:chunk id|original token count|tokens used): \w+",
+        r"\b(?:\d+m)?\d+(?:[.,]\d+ ?| ?(?:[mnu]|(?u:\x{b5})))(?:[mnu]|(?u:\x{b5}))?s(?:ec(?:ond)?s?)?\b",
+        r#"\b(?:duration|elapsed|took|latency|timestamp|wall time|(?:request|trace)[ _-]?id)(?:_\w+)?["':= ]{1,4}[a-z_-]*\d[\w.-]*"#,
+        r"\d{4}[-/]\d\d[-/]\d\d[T ]\d\d:\d\d:\d\d(?:[.,]\d+)?",
+    ];
+    regex(&format!("(?i-u){}", patterns.join("|")))
+});
+
+/// What also differs between two reports of one failure. In a success, it may be all that shows the progress.
+static FAILURE_NOISE: LazyLock<Regex> = LazyLock::new(|| {
+    let patterns = [
+        r"\b(?:\d+m)?\d+ ?s(?:ec(?:ond)?s?)?\b|\d\d?:\d\d:\d\d(?:[.,]\d+)?",
+        r#"\b(?:after|time|ts)(?:_\w+)?["':= ]{1,4}\d[\d.]*"#,
+        r#"\b(?:(?:session|correlation)[ _-]?id|pid|seed)["':= ]{1,4}[\w-]+"#,
         r"\b0x[0-9a-f]{6,}|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b",
         r"/tmp/[\w.-]+(?:/pytest-\d+)?|\(\d+\) panicked|\(node:\d+\)",
-        r"(?:Original token count|tokens used): \d+",
     ];
     regex(&format!("(?i-u){}", patterns.join("|")))
 });
@@ -76,73 +89,100 @@ static NOISE: LazyLock<Regex> = LazyLock::new(|| {
 /// Tool names and commands that wait on purpose.
 static WAITING_CALL: LazyLock<Regex> = LazyLock::new(|| {
     regex(
-        r"(?i-u)(?:^|[\s_;&|(.-])(?:sleep|wait|watch|poll)(?:$|[\s_;(])|^(?:write_stdin|(?:Bash|Task)Output)$",
+        r"(?i-u)(?:^|[\s;&|(.-])(?:sleep|wait|watch|poll)(?:$|[\s;(])|^(?:write stdin|(?:Bash|Task) Output)$",
     )
 });
 
 /// Results that ask for patience, unless they also match [`FAILURE`].
 static UNFINISHED: LazyLock<Regex> = LazyLock::new(|| {
-    regex(r"(?i-u)\b(?:pending|running|in[ _-]progress|queued|waiting|processing|not ready)\b")
-});
-
-static FAILURE: LazyLock<Regex> = LazyLock::new(|| {
     regex(
-        r"(?i-u)\b(?:error|fail(?:ed|ures?)|fatal|traceback|exception|denied|test result)\b|code:? [1-9]",
+        r"(?i-u)\b(?:(?:pend|runn|wait|process|build|creat|start|deploy|provision|initializ|updat)ing|in[ -]progress|queued|not ready)\b",
     )
 });
+
+/// Reports of a failure, as opposed to mentions of one.
+static FAILURE: LazyLock<Regex> = LazyLock::new(|| {
+    let patterns = [
+        r#"^[!-~]* ?error\b|\berror["']? ?[:\[]|(?-i:\b(?:ERROR|FAIL(?:ED)?)\b)|\d failed|\bfailed(?: to|:|[.!\x22}, ]*$)|\*\*\* "#,
+        r"\b(?:fatal|panic(?:ked)?|traceback|exception|segmentation fault|test result)\b",
+        r"\b(?:denied|refused|cannot|unable to|not found|no such|timed out)\b",
+    ];
+    regex(&format!("(?im-u){}", patterns.join("|")))
+});
+
+/// A command's failure, which does not rule out polling: some commands report "pending" that way.
+static EXIT_CODE: LazyLock<Regex> = LazyLock::new(|| regex(r"(?i-u)(?:code|exit status):? [1-9]"));
+
+/// Whether `words` matches `text` once its identifiers are split into words, and what it denies is left out, such as
+/// `"error": null` or `--no-watch`.
+fn mentions(words: &Regex, text: &str) -> bool {
+    static WORD_BREAK: LazyLock<Regex> = LazyLock::new(|| regex("([a-z])([A-Z])|_"));
+    static DENIED: LazyLock<Regex> = LazyLock::new(|| {
+        regex(
+            r#"(?i-u)\b(?:0|no)[ -](?:error|fail|wait|watch)\w*|\w+["']? ?[:=] ?(?:(?:null|none|false)\b|0(?m:[,}]|$)|""|\[\])"#,
+        )
+    });
+    words.is_match(&DENIED.replace_all(&WORD_BREAK.replace_all(text, "$1 $2"), ""))
+}
+
+/// Returns the lines of `texts` without their noise, sorted: parallel calls, tests and streams finish in any order.
+fn comparable_lines<'t>(texts: impl Iterator<Item = &'t str>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for text in texts {
+        if text.len() > NORMALIZED_BYTES_MAX {
+            lines.push(text.to_owned());
+            continue;
+        }
+        let mut text = NOISE.replace_all(text, "").into_owned();
+        if EXIT_CODE.is_match(&text) || mentions(&FAILURE, &text) {
+            text = FAILURE_NOISE.replace_all(&text, "").into_owned();
+        }
+        lines.extend(text.lines().map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned));
+    }
+    lines.sort_unstable();
+    lines
+}
 
 /// An answer with tool calls, and the messages between it and the next answer.
 struct Round<'r> {
     replies: &'r [ChatMessage],
     calls: Vec<(&'r str, Value)>,
-    results: OnceCell<Vec<String>>,
+    /// The [`comparable_lines`] of the results, and of the user's messages.
+    lines: OnceCell<[Vec<String>; 2]>,
 }
 
 impl<'r> Round<'r> {
     fn new(answer: &'r ChatMessage, replies: &'r [ChatMessage]) -> Self {
         let calls = answer.tool_calls().iter().map(|call| {
             let mut arguments = call.arguments_object();
-            // A model words its note on a command differently each time.
             if let Some(fields) = arguments.as_object_mut()
                 && COMMAND_FIELDS.iter().any(|it| fields.contains_key(*it))
             {
-                fields.retain(|name, _| {
-                    !["description", "justification", "explanation"].contains(&name.as_str())
-                });
+                fields.retain(|name, _| !INCIDENTAL_FIELDS.contains(&name.as_str()));
             }
             (call.name.as_str(), arguments)
         });
-        Self { replies, calls: calls.collect(), results: OnceCell::new() }
+        Self { replies, calls: calls.collect(), lines: OnceCell::new() }
     }
 
     fn replies_of(&self, role: Role) -> impl Iterator<Item = &'r str> + use<'r> {
         self.replies.iter().filter(move |it| it.role() == role).map(ChatMessage::text)
     }
 
-    /// Returns the lines of all results without their noise, sorted: parallel calls, tests and streams finish in any order.
-    fn result_lines(&self) -> &[String] {
-        self.results.get_or_init(|| {
-            let mut lines = Vec::new();
-            for text in self.replies_of(Role::Tool) {
-                if text.len() > NORMALIZED_BYTES_MAX {
-                    lines.push(text.to_owned());
-                    continue;
-                }
-                let text = NOISE.replace_all(text, "");
-                lines.extend(
-                    text.lines().map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned),
-                );
-            }
-            lines.sort_unstable();
-            lines
+    fn lines(&self) -> &[Vec<String>; 2] {
+        self.lines.get_or_init(|| {
+            [Role::Tool, Role::User].map(|it| comparable_lines(self.replies_of(it)))
         })
     }
 
     fn repeats(&self, other: &Self) -> bool {
         let images = |round: &Self| round.replies.iter().flat_map(ChatMessage::images);
-        self.calls == other.calls
-            && self.result_lines() == other.result_lines()
-            && images(self).eq(images(other))
+        self.calls == other.calls && images(self).eq(images(other)) && {
+            let ([results, said], [other_results, other_said]) = (self.lines(), other.lines());
+            // A new task in each round is progress. One remark between rounds without any is not.
+            results == other_results
+                && (said == other_said || said.is_empty() || other_said.is_empty())
+        }
     }
 
     fn is_polling(&self) -> bool {
@@ -151,11 +191,11 @@ impl<'r> Round<'r> {
             // Some tools take a command as a list of words.
             let words =
                 commands.flat_map(|it| it.as_array().map_or(std::slice::from_ref(it), |it| it));
-            words.filter_map(Value::as_str).chain([*name]).any(|it| WAITING_CALL.is_match(it))
+            words.filter_map(Value::as_str).chain([*name]).any(|it| mentions(&WAITING_CALL, it))
                 || arguments["action"] == "wait"
         };
         let is_unfinished = |it: &str| {
-            it.len() <= STATUS_BYTES_MAX && UNFINISHED.is_match(it) && !FAILURE.is_match(it)
+            it.len() <= STATUS_BYTES_MAX && mentions(&UNFINISHED, it) && !mentions(&FAILURE, it)
         };
         self.calls.iter().any(is_waiting) || self.replies_of(Role::Tool).any(is_unfinished)
     }
@@ -279,6 +319,55 @@ mod tests {
         {
             assert_eq!(detected_after(|_| (command.into(), result.into())), Some(POLLING_REPEATS));
         }
+    }
+
+    #[test]
+    fn what_changes_in_a_success_is_progress() {
+        for template in [
+            "converted /tmp/scan_#.pdf",
+            "{\"done\":\"0a1b2c3d-0000-4000-8000-0000000000#\",\"error\":null}",
+            "0 errors, continuing after #00",
+            "out_time=00:#:10.00",
+            "ETA 8#s",
+            "0x00005555555551# in main ()",
+            "finished seed #",
+            "converted /tmp/scan_#.pdf (errors: 1 so far), requeued failed job",
+        ] {
+            let round = |it: usize| ("next".into(), template.replace('#', &format!("{it:02}")));
+            assert_eq!(detected_after(round), None, "{template}");
+        }
+    }
+
+    #[test]
+    fn a_status_is_polling_unless_it_is_a_failure() {
+        for (command, result, repeats) in [
+            ("job", r#"{"status":"running","error":null}"#, POLLING_REPEATS),
+            ("job", r#"{"status": "in_progress", "failed": 0}"#, POLLING_REPEATS),
+            ("stack", "CREATE_IN_PROGRESS", POLLING_REPEATS),
+            ("pods", "web 0/1 ContainerCreating", POLLING_REPEATS),
+            ("gh pr checks", "Exit code 8\nbuild\tpending", POLLING_REPEATS),
+            ("make", "Building\nmake: *** No rule to make target", LOOP_REPEATS),
+            ("make", "Building\nerror: 0 is not valid", LOOP_REPEATS),
+            ("waitForJob", "nothing", POLLING_REPEATS),
+            ("docker ps", "Cannot connect. Is the daemon running?", LOOP_REPEATS),
+            ("node a.js", "Running build\nTypeError: x", LOOP_REPEATS),
+            ("vitest --no-watch", "1 failed", LOOP_REPEATS),
+        ] {
+            let detected = detected_after(|_| (command.into(), result.into()));
+            assert_eq!(detected, Some(repeats), "{result}");
+        }
+    }
+
+    #[test]
+    fn a_new_task_in_each_round_is_no_loop() {
+        let round = chat([("label spam".to_owned(), "saved".to_owned())]).split_off(1);
+        let repeats_with = |task: fn(usize) -> String| {
+            let rounds =
+                (0..9).flat_map(|it| [&round[..], &[ChatMessage::user(task(it))]].concat());
+            find_loop(&rounds.collect::<Vec<_>>(), usize::MAX)
+        };
+        assert_eq!(repeats_with(|it| format!("Classify mail {it}.")), None);
+        assert_eq!(repeats_with(|_| "Go on.".to_owned()), Some(9));
     }
 
     #[test]

@@ -165,8 +165,13 @@ impl PromptFingerprint {
     pub(super) fn to_turn(&self, owner: &str, answer: Option<(&GenerationResult, &str)>) -> Turn {
         let answer_hash = answer.map_or(0, |(it, _)| message_hash(owner, &it.text, &it.tool_calls));
         let hashes = self.prefixes.iter().take(LOCATED_MESSAGES_MAX).map(|it| it.1);
+        let mut keys = turn_keys(self.opening, self.question, answer_hash);
+        // An opening alone would match every chat that begins alike.
+        if self.question == self.opening {
+            keys[3] = keys[0];
+        }
         Turn {
-            keys: turn_keys(self.opening, self.question, answer_hash),
+            keys,
             model: answer.map(|it| it.0.model.clone()).unwrap_or_default(),
             backend: answer.map(|it| it.1.to_owned()).unwrap_or_default(),
             prompt_tokens: answer.map_or(0, |it| it.0.prompt_tokens),
