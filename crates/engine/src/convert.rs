@@ -320,8 +320,10 @@ fn read_encoder_model(
             .filter(|name| is_reranker || !name.starts_with("cls.")))
     })?;
     // GGUF has one context length, the size of the position table. Models are often trained on shorter inputs.
-    let trained_context =
-        read_json(model_dir, "sentence_bert_config.json")?["max_seq_length"].as_u64();
+    // sentence-transformers 6 saves that limit with the tokenizer.
+    let trained_context = read_json(model_dir, "sentence_bert_config.json")?["max_seq_length"]
+        .as_u64()
+        .or(read_json(model_dir, "tokenizer_config.json")?["model_max_length"].as_u64());
     let positions = tensors
         .iter_mut()
         .find(|it| it.name == "position_embd.weight")

@@ -72,7 +72,8 @@ pub(crate) fn files(is_reranker: bool) -> BTreeMap<String, Vec<u8>> {
     let texts = [
         ("config.json", config),
         ("tokenizer.json", tokenizer),
-        ("sentence_bert_config.json", json!({ "max_seq_length": CONTEXT })),
+        // As sentence-transformers 6 saves it. Older versions have `max_seq_length` in sentence_bert_config.json.
+        ("tokenizer_config.json", json!({ "model_max_length": CONTEXT })),
     ];
     let texts = texts.map(|(name, json)| (name.to_owned(), json.to_string().into_bytes()));
     texts
