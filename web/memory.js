@@ -26,6 +26,8 @@ const toBase64 = (file) => new Promise((resolve, reject) => {
 });
 
 async function upload(file, signal) {
+  const { documents } = await (await sendInteractive("GET", DOCUMENTS, undefined, signal)).json();
+  if (documents.some((it) => it.name === file.name) && !confirm(`Replace the document ${file.name}?`)) return;
   const response = await sendInteractive("POST", DOCUMENTS, { name: file.name, data: await toBase64(file), stream: true }, signal);
   for await (const event of readSseEvents(response)) {
     if (event.error) throw new NodeError(response.status, event);
@@ -108,7 +110,7 @@ function Documents() {
       <code class="line">bizra models pull all-minilm</code>`}
     <label class="drop ${isDragging ? "over" : ""}">
       <span>Drop files here, or <u>choose files</u></span>
-      <span class="quiet">Text, Markdown or PDF. A file replaces the document of the same name.</span>
+      <span class="quiet">Text, Markdown, CSV or PDF</span>
       <input class="hidden" type="file" multiple onChange=${choose} />
     </label>
     <ul class="documents">
@@ -127,7 +129,7 @@ function Search() {
   };
   const summary = found && (found.sources.length === 0
     ? "Nothing matches."
-    : `${plural(found.sources.length, "source")}, ${found.rerank_model ? `reranked by ${found.rerank_model}` : "by cosine similarity"}`);
+    : `${plural(found.sources.length, "source")}, ${found.rerank_model ? `reranked by ${found.rerank_model}` : "by meaning and keywords"}`);
   return html`
     <h2>Test search</h2>
     <form class="inline" onSubmit=${submit}>

@@ -79,19 +79,27 @@ impl ExtractedPdfTexts {
 }
 
 /// Returns the text of a PDF or a UTF-8 file that is given in base64.
-pub(super) async fn extract_text_from_base64_file(
+async fn extract_text_from_base64_file(
     encoded: &str,
     reader: &PdfReader,
     client: ClientIdentity,
     deadline: Instant,
 ) -> PdfExtractionResult {
-    match STANDARD.decode(encoded.trim()) {
-        Ok(bytes) if bytes.trim_ascii_start().starts_with(b"%PDF") => {
-            reader.extract_text(bytes.trim_ascii_start(), client, deadline).await
-        }
-        Ok(bytes) => String::from_utf8(bytes)
+    let file = decode_base64_file(encoded)?;
+    match as_pdf(&file) {
+        Some(pdf) => reader.extract_text(pdf, client, deadline).await,
+        None => String::from_utf8(file)
             .map(Into::into)
             .map_err(|_| "unsupported file type; only PDFs and UTF-8 text are supported"),
-        Err(_) => Err("the file data is not valid base64"),
     }
+}
+
+/// Decodes a file that is given in base64.
+pub(super) fn decode_base64_file(encoded: &str) -> Result<Vec<u8>, &'static str> {
+    STANDARD.decode(encoded.trim()).map_err(|_| "the file data is not valid base64")
+}
+
+/// Returns `file` from its header on, if it is a PDF.
+pub(super) fn as_pdf(file: &[u8]) -> Option<&[u8]> {
+    Some(file.trim_ascii_start()).filter(|it| it.starts_with(b"%PDF"))
 }

@@ -13,6 +13,7 @@ use bizra_api::memory::{
     AddDocumentRequest, DeleteDocumentResponse, DocumentListResponse, DocumentProgressEvent,
     DocumentResponse, MemoryPassage, MemorySearchRequest, MemorySearchResponse,
 };
+use bizra_documents::encoding::decode_text;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::route::find_model;
 use bizra_domain::ledger::{ApiKeyDenial, account_from_client_storage_id};
@@ -33,7 +34,7 @@ use utoipa_axum::routes;
 use crate::adapters::pdf::TRUNCATION_NOTE;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, read_json_body_with_limit};
-use crate::http::documents::{EXTRACT_TIMEOUT, extract_text_from_base64_file};
+use crate::http::documents::{EXTRACT_TIMEOUT, as_pdf, decode_base64_file};
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::sse_event;
 use crate::http::openapi::events;
@@ -125,7 +126,7 @@ async fn list_documents(
     }))
 }
 
-/// Adds a document that only the caller can read: text, Markdown or PDF.
+/// Adds a document that only the caller can read: text, Markdown, CSV or PDF.
 ///
 /// The text is split into chunks and embedded by a model on this machine. A document of the same name is replaced
 /// atomically. Nothing is stored if the client disconnects while the text is being embedded.
@@ -161,10 +162,10 @@ async fn add_document(
     let readiness = app.readiness.clone();
     let upload = Box::pin(async move {
         let store = async {
-            let text = document_text(&app, client, text, data).await?;
+            let (text, guessed_encoding) = document_text(&app, client, text, data).await?;
             let summary =
                 app.handles.pattern_memory.add_document(deadline, document, text, sender).await??;
-            Ok::<_, ApiError>(DocumentResponse::from(summary))
+            Ok::<_, ApiError>(DocumentResponse { guessed_encoding, ..summary.into() })
         };
         // Otherwise the document could be written after its account has been removed.
         app.handles.accounts.run_until_revoked(client, store).await
@@ -209,26 +210,40 @@ async fn add_document(
     Ok((headers, Body::from_stream(events)).into_response())
 }
 
-/// Returns the text of an uploaded document, given either as plain text or as a base64-encoded file.
+/// Returns the text of an uploaded document, given either as plain text or as a base64-encoded file, and its
+/// encoding if that was guessed.
 async fn document_text(
     app: &AppState,
     client: ClientIdentity,
     text: Option<String>,
     file_base64: Option<String>,
-) -> Result<Arc<str>, ApiError> {
+) -> Result<(Arc<str>, Option<String>), ApiError> {
+    let mut guessed_encoding = None;
     let text = match (text, file_base64) {
         (Some(text), None) => Ok(text.into()),
-        (None, Some(file_base64)) => {
-            let deadline = Deadline::after(EXTRACT_TIMEOUT).instant();
-            extract_text_from_base64_file(&file_base64, app.pdf_reader(), client, deadline).await
-        }
+        (None, Some(file_base64)) => match decode_base64_file(&file_base64) {
+            Ok(ref file) if let Some(pdf) = as_pdf(file) => {
+                app.pdf_reader()
+                    .extract_text(pdf, client, Deadline::after(EXTRACT_TIMEOUT).instant())
+                    .await
+            }
+            Ok(file) => {
+                let decoded = bizra_os::task::spawn_blocking(move || decode_text(&file)).await;
+                let text = decoded.ok().flatten().map(|(text, guess)| {
+                    guessed_encoding = guess.map(str::to_owned);
+                    text.into()
+                });
+                text.ok_or("unsupported file type; only PDFs and text files are supported")
+            }
+            Err(reason) => Err(reason),
+        },
         _ => Err(
             "a document needs exactly one of the fields `text` (plain text) and `data` (a base64 file)",
         ),
     };
     let full_text = text.and_then(|text: Arc<str>| match text.ends_with(TRUNCATION_NOTE) {
         true => Err("the PDF has more than 1 MiB of text; split it"),
-        false => Ok(text),
+        false => Ok((text, guessed_encoding)),
     });
     full_text.map_err(|reason| bad_request_at_json_path("INVALID_DOCUMENT", "data", reason))
 }
@@ -250,7 +265,7 @@ async fn delete_document(
     match app.handles.pattern_memory.forget_document(deadline, account.id, name.clone()).await?? {
         0 => {
             let error =
-                "you have no document of this name; to list them, run: bizra patterns documents";
+                "you have no document of this name; to list them, run: bizra documents list";
             Err(ApiError::new(StatusCode::NOT_FOUND, "DOCUMENT_UNKNOWN", error))
         }
         chunks => Ok(Json(DeleteDocumentResponse { name, chunks })),

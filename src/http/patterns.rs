@@ -165,7 +165,7 @@ pub(super) async fn recall(
         tags: PatternTags::new(request.tags)?,
         source: request.source.as_deref().map(PatternSubmitterName::new).transpose()?,
         is_elevated: request.elevated,
-        account: None,
+        ..RecallFilter::default()
     };
     let limit = request.limit.unwrap_or(SEARCH_LIMIT_DEFAULT);
     let query = Box::new(Wanted::new(target, limit, request.min_similarity, filter)?);

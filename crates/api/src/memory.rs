@@ -23,7 +23,7 @@ pub struct AddDocumentRequest {
     pub name: String,
     /// Plain text or Markdown, at most 4 MiB.
     pub text: Option<String>,
-    /// A PDF or a UTF-8 text file, in base64.
+    /// A PDF, or a text file in UTF-8, UTF-16 or a legacy encoding, in base64.
     pub data: Option<String>,
     /// Whether to report progress as server-sent events.
     #[schema(default = false)]
@@ -53,6 +53,9 @@ pub struct DocumentResponse {
     /// Time at which the document was added.
     #[schema(value_type = TimeText)]
     pub added_at: String,
+    /// The legacy encoding in which the file was read, such as `windows-1252`. It is a guess. Only in the response to an upload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guessed_encoding: Option<String>,
 }
 
 impl From<DocumentSummary> for DocumentResponse {
@@ -60,7 +63,14 @@ impl From<DocumentSummary> for DocumentResponse {
         DocumentSummary { name, chunks, bytes, embedder, added_at_ms }: DocumentSummary,
     ) -> Self {
         let added_at = format_timestamp(added_at_ms).unwrap_or_default();
-        Self { name, chunks, bytes, embedder: embedder.as_ref().into(), added_at }
+        Self {
+            name,
+            chunks,
+            bytes,
+            embedder: embedder.as_ref().into(),
+            added_at,
+            guessed_encoding: None,
+        }
     }
 }
 
@@ -108,7 +118,7 @@ pub struct MemorySearchRequest {
 pub struct MemorySearchResponse {
     /// Matches, most relevant first.
     pub sources: Vec<MemoryPassage>,
-    /// Model that reranked the matches; null if they are ordered by cosine similarity.
+    /// Model that reranked the matches; null if they are ordered by meaning and keywords.
     #[schema(required)]
     pub rerank_model: Option<String>,
 }
@@ -132,7 +142,7 @@ pub struct MemoryPassage {
     /// followed by `text`. Absent in search results.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hash: Option<String>,
-    /// The reranker's score, or else the cosine similarity. Higher is more relevant.
+    /// The reranker's score, or else that of the hybrid search, from 0 to 1. Higher is more relevant.
     pub score: f32,
     /// Text of the source.
     pub text: String,

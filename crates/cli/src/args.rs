@@ -14,6 +14,7 @@ use crate::agent::AgentCommand;
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::chain::{BlockCommand, GenesisCommand, VoteCommand};
 use crate::doctor::DoctorArgs;
+use crate::documents::DocumentsCommand;
 use crate::engine::EngineCommand;
 use crate::findings::FindingsArgs;
 use crate::generate::GenerateArgs;
@@ -200,6 +201,9 @@ pub(super) enum Command {
     /// Manage signing keys, sign messages and verify signatures
     #[command(subcommand)]
     Identity(IdentityCommand),
+    /// Add, list, delete and search your documents, which chats with memory answer from
+    #[command(subcommand)]
+    Documents(DocumentsCommand),
     /// Manage pattern memory, the node's store of short texts that are searched by similarity
     #[command(subcommand)]
     Patterns(PatternsCommand),

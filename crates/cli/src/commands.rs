@@ -26,9 +26,10 @@ use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::envelope::{EnvelopeVerifyOptions, InclusionProofInputs};
 use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
-    accounts, agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation,
-    findings, generate, identity, launch, ledger, manual, models, patterns, preferences, providers,
-    replay, requests, run as conversation, secrets, serve, show, sign_in, tlog, token, top,
+    accounts, agent, audit, backup, chaos, constitution, doctor, documents, engine, envelope,
+    federation, findings, generate, identity, launch, ledger, manual, models, patterns,
+    preferences, providers, replay, requests, run as conversation, secrets, serve, show, sign_in,
+    tlog, token, top,
 };
 
 /// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
@@ -157,6 +158,7 @@ async fn dispatch(
         Command::Gates(command) => run_gates(command, target, output).await,
         Command::Constitution(command) => run_constitution(command, target, output).await,
         Command::Identity(command) => identity::run_identity_command(command, target, output).await,
+        Command::Documents(command) => documents::run(command, &target.client()?, output).await,
         Command::Patterns(command) => patterns::run(command, &target.client()?, output).await,
         Command::Federation(command) => federation::run(command, target, output).await,
         Command::Invite(args) => federation::invite(args, &target.client()?, output).await,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::client::{NodeClient, NodeSseStream};
 use crate::commands::{CommandOutputStreams, text_or_stdin};
 use crate::federation::serving_peer_name;
-use crate::{patterns, show};
+use crate::{documents, show};
 
 /// Timeout for a complete answer, or for the start of a stream. A large model on a small machine takes minutes.
 pub(super) const GENERATE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -164,7 +164,7 @@ pub(super) async fn run(
     }
     let answer: GeneratedAnswer = client.parse(&answer)?;
     if let Some(memory) = &answer.memory {
-        write!(output.errors, "{}", patterns::format_retrieved_sources(&memory.sources))?;
+        write!(output.errors, "{}", documents::format_retrieved_sources(&memory.sources))?;
     }
     let peer_name = serving_peer_name(client, &answer).await;
     writeln!(output.errors, "{}", show::format_generation_summary(&answer, peer_name.as_deref()))?;

@@ -15,6 +15,7 @@ mod commands;
 mod compare;
 mod constitution;
 mod doctor;
+mod documents;
 mod engine;
 mod envelope;
 mod federation;

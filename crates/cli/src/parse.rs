@@ -23,9 +23,9 @@ Everyday commands:
   keys    Manage API keys and their quotas
 
 More commands:
-  Inference   open, generate, models, providers, engine, patterns, agent
+  Inference   open, generate, models, providers, engine, documents, patterns
   Monitoring  status, health, top, doctor, usage, requests, findings, why
-  Supervisor  actors, chaos
+  Supervisor  actors, chaos, agent
   Proofs      envelope, log, audit, identity, check-endpoint, gates
   Sharing     accounts, secrets, preferences, invite, join, peers, federation
   Setup       reload, token, constitution, backup, restore, completions, man

@@ -1,65 +1,34 @@
 //! `bizra patterns`: manages the node's pattern memory.
 
-use std::collections::HashSet;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bizra_api::memory::{
-    AddDocumentRequest, DocumentListResponse, DocumentProgressEvent, DocumentResponse,
-    MemoryPassage, MemorySearchRequest, MemorySearchResponse,
-};
 use bizra_api::patterns::{
     FeedbackRequest, FeedbackResponse, PatternListResponse, PatternSearchRequest,
     PatternSearchResponse, ProposePatternResponse, SignPatternFeedbackRequest, StorePatternRequest,
 };
 use bizra_terminal::error::CliError;
-use bizra_terminal::printable::escape_line;
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::NodeClient;
-use crate::commands::{CommandOutputStreams, read_bytes, read_json, text_or_stdin};
+use crate::commands::{CommandOutputStreams, read_json, text_or_stdin};
 use crate::show;
 
 /// Maximum characters of a pattern's content in a table.
 const PREVIEW_CHARS_MAX: usize = 60;
 
-/// Timeout for a request that may have to load an embedding model first.
-const MODEL_TIMEOUT: Duration = Duration::from_secs(130);
-
-const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {pos}/{len} chunks, {eta} left";
-
 #[derive(Debug, Subcommand)]
 pub(super) enum PatternsCommand {
-    /// Store a text or documents in the node's memory, from which chats retrieve context
+    /// Store a short text in the node's memory, from which chats retrieve context
     Learn {
         /// Pattern text; - reads standard input
-        #[arg(required_unless_present = "files")]
-        content: Option<String>,
-        /// Text, Markdown or PDF files to add as private documents; a stored document of the same name is replaced
-        #[arg(long = "file", value_name = "FILE", num_args = 1.., conflicts_with_all = ["content", "tags", "source"])]
-        files: Vec<PathBuf>,
-        /// Name of the document, if there is one file [default: the file name]
-        #[arg(long, requires = "files")]
-        name: Option<String>,
+        content: String,
         /// Topic tag; repeatable
         #[arg(long = "tag", value_name = "TAG")]
         tags: Vec<String>,
         /// Label for the pattern's origin [default: local]
         #[arg(long, value_name = "NAME")]
         source: Option<String>,
-    },
-    /// List your documents
-    Documents,
-    /// Show the passages of your documents and patterns that a chat would retrieve for a question
-    Search {
-        /// Question; - reads standard input
-        query: String,
-        /// Maximum number of results, up to 100 [default: 4]
-        #[arg(long, value_name = "N")]
-        limit: Option<usize>,
     },
     /// Search for the patterns most similar to a text
     Recall {
@@ -124,14 +93,10 @@ pub(super) enum PatternsCommand {
         #[arg(long)]
         undo: bool,
     },
-    /// Delete a pattern or a document
+    /// Delete a pattern
     Forget {
         /// Pattern id: pat_ followed by 32 hex digits
-        #[arg(required_unless_present = "document")]
-        id: Option<String>,
-        /// Name of the document to delete
-        #[arg(long, value_name = "NAME", conflicts_with = "id")]
-        document: Option<String>,
+        id: String,
     },
 }
 
@@ -179,29 +144,12 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match command {
-        PatternsCommand::Learn { content: None, files, name, .. } => {
-            add_documents(&files, name, client, output).await
+        PatternsCommand::Learn { content, .. } if Path::new(&content).is_file() => {
+            Err(CliError::Usage(format!(
+                "{content} is a file; add it with `bizra documents add`, or pass a text that is a file's name on standard input"
+            )))
         }
-        PatternsCommand::Documents => {
-            let response = client.get(&["memory", "documents"]).await?;
-            output.print_response(client, &response, |it: &DocumentListResponse| {
-                match it.documents.as_slice() {
-                    [] => {
-                        "no documents; add one with: bizra patterns learn --file FILE\n".to_owned()
-                    }
-                    documents => format_documents(documents),
-                }
-            })
-        }
-        PatternsCommand::Search { query, limit } => {
-            let body = MemorySearchRequest { query: text_or_stdin(query)?, limit };
-            let response =
-                client.post_with_timeout(&["memory", "search"], &body, MODEL_TIMEOUT).await?;
-            output.print_response(client, &response, |it: &MemorySearchResponse| {
-                format_retrieved_sources(&it.sources)
-            })
-        }
-        PatternsCommand::Learn { content: Some(content), tags, source, .. } => {
+        PatternsCommand::Learn { content, tags, source } => {
             let body = StorePatternRequest {
                 content: text_or_stdin(content)?,
                 tags,
@@ -260,117 +208,14 @@ pub(super) async fn run(
             let response = client.post(&["patterns", &id, action], &json!({})).await?;
             output.print(&response, show::format_key_value_lines)
         }
-        PatternsCommand::Forget { id: None, document } => {
-            let response =
-                client.delete(&["memory", "documents", &document.unwrap_or_default()]).await?;
-            output.print(&response, show::format_key_value_lines)
-        }
-        PatternsCommand::Forget { id: Some(id), .. } => {
+        PatternsCommand::Forget { id } => {
             output.print(&client.delete(&["patterns", &id]).await?, show::format_key_value_lines)
         }
     }
 }
 
-/// Adds each file as a document, and prints those that were added. Stops at the first failure.
-async fn add_documents(
-    files: &[PathBuf],
-    name: Option<String>,
-    client: &NodeClient,
-    output: &mut CommandOutputStreams<'_>,
-) -> Result<u8, CliError> {
-    let document_name = |file: &PathBuf| {
-        name.clone()
-            .unwrap_or_else(|| file.file_name().unwrap_or_default().to_string_lossy().into_owned())
-    };
-    let mut names = HashSet::new();
-    if let Some(duplicate) = files.iter().map(document_name).find(|it| !names.insert(it.clone())) {
-        let error = format!(
-            "two files would get the same document name, {duplicate}; add each separately with its own --name"
-        );
-        return Err(CliError::Usage(error));
-    }
-    for file in files {
-        let data = Some(BASE64_STANDARD.encode(read_bytes(file)?));
-        let request =
-            AddDocumentRequest { name: document_name(file), text: None, data, stream: Some(true) };
-        let bar = ProgressBar::no_length().with_message(escape_line(&request.name));
-        bar.set_style(
-            ProgressStyle::with_template(PROGRESS_TEMPLATE)
-                .unwrap_or_else(|_| ProgressStyle::default_bar()),
-        );
-        let result = upload_document(&request, client, &bar).await;
-        bar.finish_and_clear();
-        if result.is_err() && files.len() > 1 {
-            writeln!(
-                output.errors,
-                "bizra: failed to add {}; skipping any remaining files",
-                escape_line(&request.name)
-            )?;
-        }
-        output.print_response(client, &result?, |it: &DocumentResponse| {
-            let unit = if it.chunks == 1 { "chunk" } else { "chunks" };
-            let line = format!(
-                "added {}: {} {unit}, embedded with {}",
-                it.name, it.chunks, it.embedder.name
-            );
-            format!("{}\n", escape_line(&line))
-        })?;
-    }
-    Ok(0)
-}
-
-async fn upload_document(
-    request: &AddDocumentRequest,
-    client: &NodeClient,
-    progress_bar: &ProgressBar,
-) -> Result<Value, CliError> {
-    let mut events = client
-        .post_for_event_stream(&["memory", "documents"], &json!(request), MODEL_TIMEOUT)
-        .await?;
-    while let Some(event) = events.next().await? {
-        let data: Value = serde_json::from_str(&event.data)
-            .map_err(|error| client.protocol_error(error.to_string()))?;
-        match event.name.as_str() {
-            "progress" => {
-                let DocumentProgressEvent { embedded, chunks } = client.parse(&data)?;
-                progress_bar.set_length(chunks as u64);
-                progress_bar.set_position(embedded as u64);
-            }
-            "done" => return Ok(data),
-            "error" => return Err(CliError::UploadFailed { body: data }),
-            _ => {}
-        }
-    }
-    Err(client.protocol_error("the stream ended before the document was stored".to_owned()))
-}
-
-fn format_documents(documents: &[DocumentResponse]) -> String {
-    let rows = documents
-        .iter()
-        .map(|it| show::row![it.name, it.chunks, it.bytes, it.added_at, it.embedder.name]);
-    show::format_rows(&["NAME", "CHUNKS", "BYTES", "ADDED", "EMBEDDER"], rows)
-}
-
-/// Formats the document passages and patterns retrieved for an answer or a search as a table.
-pub(super) fn format_retrieved_sources(sources: &[MemoryPassage]) -> String {
-    if sources.is_empty() {
-        return "no sources: nothing in your memory matches\n".to_owned();
-    }
-    let rows = sources.iter().map(|it| {
-        let text = it.text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let origin = it.document.as_ref().unwrap_or(&it.pattern);
-        show::row![
-            format!("[{}]", it.number),
-            format!("{:.2}", it.score),
-            origin,
-            truncate_for_table_cell(&text)
-        ]
-    });
-    show::format_rows(&["SOURCE", "SCORE", "FROM", "TEXT"], rows)
-}
-
 /// Truncates a text to fit a table cell.
-fn truncate_for_table_cell(content: &str) -> String {
+pub(super) fn truncate_for_table_cell(content: &str) -> String {
     let preview: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
     if preview.len() < content.len() { preview + "..." } else { preview }
 }

@@ -7,6 +7,7 @@
 //! back; if the on-disk state is unknown, the table is discarded and reloaded.
 
 mod documents;
+mod search;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -79,6 +80,8 @@ pub struct PatternService {
     /// Search hits not yet persisted: per pattern, the count and the time of the last hit in Unix milliseconds.
     pending_hits: Mutex<HashMap<PatternId, (u64, i64)>>,
     retrieval_history: Mutex<RetrievalHistory>,
+    /// By account id. Each is built at its first search, and is no larger than the account's chunks.
+    keyword_indexes: Mutex<HashMap<String, Arc<AsyncMutex<search::AccountKeywords>>>>,
     compute_permits: Arc<Semaphore>,
     /// Semaphore that lets document uploads embed only one batch of chunks at a time, so that a search query never
     /// queues behind more than one batch.
@@ -109,6 +112,7 @@ impl PatternService {
             snapshot,
             pending_hits: Mutex::default(),
             retrieval_history: Mutex::default(),
+            keyword_indexes: Mutex::default(),
             compute_permits,
             upload_permits: Semaphore::new(1),
             upload_locks: Mutex::default(),

@@ -313,15 +313,19 @@ async fn the_command_line_adds_a_pdf_and_lists_an_answers_sources() {
         assert_eq!(code, 0, "{args:?}: {stderr}");
         stdout + &stderr
     };
-    assert!(bizra(&["patterns", "learn", "--file", PDF]).await.starts_with("added heron.pdf"));
+    assert!(
+        bizra(&["documents", "add", PDF, "--name", "heron.pdf"])
+            .await
+            .starts_with("added heron.pdf")
+    );
     bizra(&["preferences", "set", "owner", "verbosity", "brief"]).await;
     assert!(bizra(&["generate", "--memory", "Where do herons wade?"]).await.contains("[1]"));
     assert!(
         team.last_prompt_has("Herons wade in shallow water.")
             && team.last_prompt_has("a few sentences")
     );
-    bizra(&["patterns", "forget", "--document", "heron.pdf"]).await;
-    assert!(bizra(&["patterns", "documents"]).await.starts_with("no documents"));
+    bizra(&["documents", "rm", "heron.pdf"]).await;
+    assert!(bizra(&["documents", "list"]).await.starts_with("no documents"));
 
     // Larger than the limit of other request bodies.
     let data = BASE64_STANDARD.encode(format!("{}{BOILER}", " ".repeat(2 << 20)));
@@ -329,6 +333,63 @@ async fn the_command_line_adds_a_pdf_and_lists_an_answers_sources() {
         post_ok(&team.owner, DOCUMENTS, json!({ "name": "wide", "data": data })).await["chunks"],
         1
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_question_finds_the_number_or_the_file_that_it_names() {
+    let Team { alice, bob, .. } = &start(|_| {}).await;
+    let sources = async |client, query: &str| {
+        post_ok(client, "/memory/search", json!({ "query": query })).await["sources"].take()
+    };
+    let rows: String = (400..460).map(|it| format!("{it},{}\n", it % 7)).collect();
+    add_document(alice, "orders.csv", &format!("id,n\n{rows}")).await;
+    add_document(alice, "home/house.md", BOILER).await;
+    for order in [403, 431, 459] {
+        let found = sources(alice, &format!("Where is order {order}?")).await;
+        let text = found[0]["text"].as_str().unwrap();
+        assert!(text.starts_with("id,n\n") && text.contains(&format!("\n{order},")), "{found}");
+    }
+    assert_eq!(column(&sources(alice, "Summarize house.md").await, "text"), [BOILER]);
+    assert!(
+        column(&sources(alice, "Is 431 of orders.csv in house.md?").await, "text")
+            .contains(&json!(BOILER))
+    );
+    assert_eq!(sources(bob, "431 in orders.csv").await, json!([]));
+
+    add_document(alice, "late.txt", "Order 977 is late.").await;
+    assert_eq!(sources(alice, "Where is order 977?").await[0]["document"], "late.txt");
+    alice.delete("/memory/documents/late.txt").await.unwrap();
+    assert!(!sources(alice, "Where is order 977?").await.to_string().contains("late"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_line_adds_a_folder_and_replaces_nothing_unasked() {
+    let (team, folder) = (start(|_| {}).await, tempfile::tempdir().unwrap());
+    for (path, bytes) in [
+        ("2024/.env", &b"hidden"[..]),
+        ("2024/empty.txt", b""),
+        ("2024/image.png", b"\x89PNG\0\0\x01\x02"),
+        ("2024/invoice.txt", b"Der K\xe4se ist sch\xf6n."),
+        ("2025/invoice.txt", b"\xff\xfeH\0i\0"),
+    ] {
+        let path = folder.path().join(path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, bytes).unwrap();
+    }
+    let bizra = async |args: &str, expected: &str| {
+        let mut command = tokio::process::Command::new(&*BIZRA);
+        command.current_dir(&folder).arg("--data-dir").arg(team.dir.path()).args(args.split(' '));
+        let (code, stdout, stderr) = live::exit_and_output(command.output().await.unwrap());
+        assert!(format!("{stdout}{stderr}").contains(expected), "{args}: {stdout}{stderr}");
+        code
+    };
+    assert_eq!(bizra("documents add ./2024", "skipped 2024/image.png: unsupported").await, 1);
+    assert_eq!(bizra("documents add 2025/invoice.txt", "added 2025/invoice.txt").await, 0);
+    assert_eq!(bizra("documents add 2025", "--replace").await, 1);
+    assert_eq!(bizra("documents add 2025 --replace", "replaced 2025/invoice.txt").await, 0);
+    assert_eq!(document_names(&team.owner).await, ["2024/invoice.txt", "2025/invoice.txt"]);
+    assert_eq!(bizra("documents search invoice.txt", "Der K\u{e4}se").await, 0);
+    assert_ne!(bizra("patterns learn 2025/invoice.txt", "bizra documents add").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

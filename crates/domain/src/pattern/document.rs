@@ -104,6 +104,51 @@ pub fn split_into_chunks(text: &str, bytes_max: usize) -> Vec<&str> {
     chunks
 }
 
+/// Splits the text of the document `name` as [`split_into_chunks`] does, except for a table (`.csv` or `.tsv`): each of its chunks
+/// is the header and whole rows. A row that is too long for that is split as text.
+pub fn split_document(name: &str, text: &str, bytes_max: usize) -> Vec<String> {
+    let as_text = |text: &str| {
+        Vec::from_iter(split_into_chunks(text, bytes_max).into_iter().map(str::to_owned))
+    };
+    let extension = name.rsplit_once('.').map(|it| it.1.to_ascii_lowercase());
+    // A line break between quotes belongs to a field (RFC 4180). Tab-separated values have no quoting.
+    let (has_quoting, mut is_quoted, mut may_open) =
+        (extension.as_deref() == Some("csv"), false, true);
+    // Excel may name the separator in a line before the header.
+    let table = text
+        .split_once('\n')
+        .filter(|it| it.0.starts_with("sep=") && it.0.len() == 5)
+        .map_or(text, |it| it.1);
+    let rows = table.split(|it| {
+        // A quote opens only at the start of a field, or as the second of two. Elsewhere it is text, as in `27" monitor`.
+        let is_delimiter = has_quoting && it == '"' && (is_quoted || may_open);
+        (is_quoted, may_open) = (is_quoted != is_delimiter, is_delimiter || ",;\n".contains(it));
+        it == '\n' && !is_quoted
+    });
+    let mut rows = rows.filter(|it| !it.trim().is_empty()).peekable();
+    let header = match rows.next() {
+        Some(header)
+            if matches!(extension.as_deref(), Some("csv" | "tsv")) && rows.peek().is_some() =>
+        {
+            header
+        }
+        _ => return as_text(text),
+    };
+    // Otherwise the chunks would be mostly header.
+    if header.len() > bytes_max * 3 / 4 {
+        return as_text(text);
+    }
+    let mut chunks = Vec::new();
+    while let Some(row) = rows.next() {
+        let mut chunk = format!("{header}\n{row}");
+        while let Some(row) = rows.next_if(|it| chunk.len() + 1 + it.len() <= bytes_max) {
+            chunk.extend(["\n", row]);
+        }
+        chunks.extend(if chunk.len() > bytes_max { as_text(&chunk) } else { vec![chunk] });
+    }
+    chunks
+}
+
 fn first_chunk_end_offset(text: &str, bytes_max: usize) -> usize {
     let window = &text[..text.floor_char_boundary(bytes_max).max(text.ceil_char_boundary(1))];
     let is_heading = |offset: &usize| text[offset + 2..].trim_start_matches('#').starts_with(' ');
@@ -128,6 +173,17 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn each_chunk_of_a_table_has_the_header_and_whole_rows(
+            rows in prop::collection::vec("[0-9]{1,5},([a-z]{0,9}|27\" wide|\"[a-z,\n]{0,9}\")", 1..40),
+            bytes_max in 26..200_usize,
+        ) {
+            let chunks = split_document("a.CSV", &format!("id,name\n{}\n", rows.join("\n")), bytes_max);
+            prop_assert!(chunks.iter().all(|it| it.len() <= bytes_max && it.replace("27\"", "").matches('"').count() % 2 == 0));
+            let bodies: Option<Vec<_>> = chunks.iter().map(|it| it.strip_prefix("id,name\n")).collect();
+            prop_assert_eq!(bodies.map(|it| it.join("\n")), Some(rows.join("\n")));
+        }
+
         #[test]
         fn chunks_fit_and_lose_only_whitespace(
             text in "([a-z]{1,9}|[ .\n#]|\n\n# |\u{6f22}|\u{3002}|\u{1f600}){0,80}",

@@ -47,6 +47,8 @@ pub struct RecallFilter {
     /// Restricts the search to the documents and patterns that this account may read. If `None`, all private documents
     /// are excluded.
     pub account: Option<MemoryAccessScope>,
+    /// If not empty, matches only the chunks of the documents with these names.
+    pub documents: Vec<String>,
 }
 
 impl RecallFilter {
@@ -57,7 +59,9 @@ impl RecallFilter {
             (Some(account), None) => account.can_read_patterns,
             (None, document) => document.is_none(),
         };
+        let is_named = |it: &Arc<DocumentId>| self.documents.contains(&it.name);
         is_readable
+            && (self.documents.is_empty() || pattern.document.as_ref().is_some_and(is_named))
             && self.is_elevated.is_none_or(|wanted| wanted == pattern.elevation.is_some())
             && self.source.as_ref().is_none_or(|source| *source == pattern.source)
             && pattern.tags.contains_all(&self.tags)

@@ -21,6 +21,9 @@ pub const SOURCES_PER_TURN: usize = 4;
 /// Minimum number of nearest neighbours that a reranker scores.
 pub const RERANK_CANDIDATES: usize = 16;
 
+/// Minimum number of chunks that the vector search and the keyword search each contribute to a ranking.
+pub const SEARCH_CANDIDATES: usize = 32;
+
 /// Minimum cosine similarity to the user's message for a stored passage to be added to the prompt. With
 /// all-MiniLM-L6-v2, unrelated texts score about 0.1.
 pub const SIMILARITY_MIN: f64 = 0.2;
@@ -53,7 +56,7 @@ pub struct RetrievedPassage {
     pub pattern: PatternId,
     /// Name of the document that the pattern is a chunk of.
     pub document: Option<String>,
-    /// The reranker's score, or else the cosine similarity. Higher is more relevant.
+    /// The reranker's score, or else that of the hybrid search, from 0 to 1. Higher is more relevant.
     pub score: f32,
     /// Text of the pattern.
     pub text: String,

@@ -4,13 +4,10 @@ use std::sync::Arc;
 
 use bizra_domain::ledger::{ANONYMOUS_CLIENT_ID, OWNER_ACCOUNT};
 use bizra_domain::pattern::document::{
-    DocumentId, DocumentSummary, MemoryAccessScope, TEXT_BYTES_MAX, chunk_bytes_max,
-    split_into_chunks,
+    DocumentId, DocumentSummary, MemoryAccessScope, TEXT_BYTES_MAX, chunk_bytes_max, split_document,
 };
-use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::sources::{
-    RERANK_CANDIDATES, RetrievalQuery, RetrievedPassage, RetrievedPromptContext, SIMILARITY_MIN,
-    SOURCES_PER_TURN,
+    RetrievalQuery, RetrievedPassage, RetrievedPromptContext, SOURCES_PER_TURN,
 };
 use bizra_domain::pattern::{
     PatternError, PatternSubmitterName, PatternTags, StorePatternInput,
@@ -25,17 +22,11 @@ use crate::actors::pattern_memory::job::PatternWriteJob;
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::{Addr, Reply};
 use crate::messages::backend::BackendMsg;
-use crate::messages::pattern_memory::{
-    DocumentListing, DocumentProgress, PassageSearchResult, PatternMemoryError,
-};
+use crate::messages::pattern_memory::{DocumentListing, DocumentProgress, PatternMemoryError};
 
 /// Number of chunks per embedding request. Kept small, so that embedding a long document does not delay other users'
 /// searches.
 const CHUNKS_PER_BATCH: usize = 8;
-
-/// Largest gap to the best reranker score, in logits, at which a search result is still kept. Has no effect on
-/// rerankers that return probabilities, whose scores differ by at most 1.
-const RERANK_GAP_MAX: f32 = 10.0;
 
 /// Dependencies and limits for embedding and searching uploaded documents. The default value has no embedding backend,
 /// so it rejects all uploads.
@@ -76,13 +67,14 @@ impl PatternService {
             (Arc::clone(&document), self.deps.documents.account_chunks_max);
         let split = move || {
             let text = normalize_unicode_and_line_ends(text.trim_start_matches('\u{feff}'));
-            let chunks = split_into_chunks(&text, bytes_max);
+            let chunks = split_document(&document_id.name, &text, bytes_max);
             // The quota is checked again when the document is stored. Failing early saves minutes of embedding.
             snapshot.check_document_quota(&document_id, chunks.len(), chunks_max)?;
-            Ok(chunks.into_iter().map(str::to_owned).collect::<Vec<_>>())
+            Ok(chunks)
         };
         let texts = self.run_blocking_limited(split).await?;
-        let chunks = embed_chunks(embedder, &texts, &self.upload_permits, progress).await?;
+        let chunks =
+            embed_chunks(embedder, &document.name, &texts, &self.upload_permits, progress).await?;
         let (reply, result) = Reply::channel();
         self.submit(PatternWriteJob::ReplaceDocument { document, chunks, chunks_max, reply }).await;
         result.await.map_err(unavailable_error)?
@@ -128,7 +120,9 @@ impl PatternService {
         name: Option<String>,
     ) -> Result<usize, PatternMemoryError> {
         let (reply, result) = Reply::channel();
-        self.submit(PatternWriteJob::ForgetDocuments { account, name, reply }).await;
+        self.submit(PatternWriteJob::ForgetDocuments { account: account.clone(), name, reply })
+            .await;
+        lock_ignoring_poison(&self.keyword_indexes).remove(&account);
         result.await.map_err(unavailable_error)?
     }
 
@@ -189,57 +183,6 @@ impl PatternService {
         Ok(())
     }
 
-    /// Finds the `limit` stored passages of an account that are most relevant to `query_text`, and reranks them if a
-    /// reranker is installed.
-    pub(crate) async fn search_passages(
-        self: &Arc<Self>,
-        account: MemoryAccessScope,
-        query_text: &str,
-        limit: usize,
-    ) -> Result<PassageSearchResult, PatternMemoryError> {
-        let mut result = PassageSearchResult::default();
-        if query_text.trim().is_empty() {
-            return Ok(result);
-        }
-        let filter = RecallFilter { account: Some(account), ..RecallFilter::default() };
-        let (near, candidates) =
-            (QueryTextOrEmbedding::Text(query_text.into()), limit.max(RERANK_CANDIDATES));
-        let matches = self
-            .search_patterns(RecallQuery::new(near, candidates, Some(SIMILARITY_MIN), filter)?)
-            .await?;
-        let sources = matches.into_iter().map(|it| RetrievedPassage {
-            number: 0,
-            turn: 0,
-            pattern: it.pattern.id,
-            document: it.pattern.document.as_ref().map(|it| it.name.clone()),
-            score: it.similarity,
-            text: it.content,
-        });
-        let mut sources: Vec<_> = sources.collect();
-        if !sources.is_empty()
-            && let Some(reranker) = self.installed_encoders().await?.reranker()
-        {
-            match reranker
-                .rerank(query_text, sources.iter().map(|it| it.text.clone()).collect())
-                .await
-            {
-                Ok(scores) => {
-                    sources.iter_mut().zip(scores).for_each(|(source, score)| source.score = score);
-                    sources.sort_by(|a, b| b.score.total_cmp(&a.score));
-                    let best = sources[0].score;
-                    sources.retain(|it| best - it.score <= RERANK_GAP_MAX);
-                    result.rerank_model = Some(reranker.model.name.clone());
-                }
-                Err(error) => warn!(%error, "reranking failed; ordering sources by similarity"),
-            }
-        }
-        result.sources = (1..=limit)
-            .zip(sources)
-            .map(|(number, it)| RetrievedPassage { number, ..it })
-            .collect();
-        Ok(result)
-    }
-
     /// Selects the passages to insert into a chat prompt (retrieval-augmented generation): those retrieved for earlier
     /// turns, plus the search results for the last user message.
     pub(crate) async fn retrieve_prompt_context(
@@ -268,6 +211,7 @@ impl PatternService {
 /// Embeds the chunks of a document, in order. A chunk that exceeds the model's context window is split and retried.
 async fn embed_chunks(
     embedder: &InstalledEncoder,
+    name: &str,
     texts: &[String],
     concurrency_limit: &Semaphore,
     progress: &watch::Sender<DocumentProgress>,
@@ -293,13 +237,13 @@ async fn embed_chunks(
                 }
             }
             (None, [text]) => {
-                let parts = split_into_chunks(text, text.len() * 2 / 3);
+                let parts = split_document(name, text, text.len() * 2 / 3);
                 if parts.len() < 2 {
                     return Err(embedder
                         .model_error("its context window is too small for even one character"));
                 }
                 chunks += parts.len() - 1;
-                batches.push(parts.into_iter().map(str::to_owned).collect());
+                batches.push(parts);
             }
             (None, _) => {
                 let second_half = batch.split_off(batch.len() / 2);

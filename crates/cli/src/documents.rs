@@ -1,0 +1,247 @@
+//! `bizra documents`: manages the caller's documents, from which chats retrieve their sources.
+
+use std::collections::HashSet;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bizra_api::memory::{
+    AddDocumentRequest, DocumentListResponse, DocumentProgressEvent, DocumentResponse,
+    MemoryPassage, MemorySearchRequest, MemorySearchResponse,
+};
+use bizra_terminal::error::CliError;
+use bizra_terminal::printable::escape_line;
+use clap::Subcommand;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::{Value, json};
+
+use crate::client::NodeClient;
+use crate::commands::{CommandOutputStreams, read_bytes, text_or_stdin};
+use crate::patterns::truncate_for_table_cell;
+use crate::show;
+
+/// Timeout for a request that may have to load an embedding model first.
+const MODEL_TIMEOUT: Duration = Duration::from_secs(130);
+
+const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {pos}/{len} chunks, {eta} left";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DocumentsCommand {
+    /// Add text, Markdown, CSV or PDF files; exit code 1 if one was skipped
+    Add {
+        /// Files or folders; hidden files of a folder, and those that its .gitignore names, are left out
+        #[arg(required = true, value_name = "PATH")]
+        paths: Vec<PathBuf>,
+        /// Name of the document, if there is one file [default: its path from the current folder, or else its name]
+        #[arg(long)]
+        name: Option<String>,
+        /// Replace documents of the same names
+        #[arg(long)]
+        replace: bool,
+    },
+    /// List your documents
+    List,
+    /// Delete documents
+    Rm {
+        /// Names, as listed
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+    /// Show the passages of your documents and patterns that a chat would retrieve for a question
+    Search {
+        /// Question; - reads standard input
+        query: String,
+        /// Maximum number of results, up to 100 [default: 4]
+        #[arg(long, value_name = "N")]
+        limit: Option<usize>,
+    },
+}
+
+/// Runs a `bizra documents` subcommand and returns the exit code.
+pub(super) async fn run(
+    command: DocumentsCommand,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    match command {
+        DocumentsCommand::Add { paths, name, replace } => {
+            add_documents(list_files(&paths, name)?, replace, client, output).await
+        }
+        DocumentsCommand::List => {
+            let response = client.get(&["memory", "documents"]).await?;
+            output.print_response(client, &response, |it: &DocumentListResponse| {
+                match it.documents.as_slice() {
+                    [] => "no documents; add one with: bizra documents add FILE\n".to_owned(),
+                    documents => format_documents(documents),
+                }
+            })
+        }
+        DocumentsCommand::Rm { names } => {
+            for name in names {
+                let response = client.delete(&["memory", "documents", &name]).await;
+                let response = response.inspect_err(|_| {
+                    _ = writeln!(output.errors, "bizra: stopped at {}", escape_line(&name))
+                })?;
+                output.print(&response, |_| format!("deleted {}\n", escape_line(&name)))?;
+            }
+            Ok(0)
+        }
+        DocumentsCommand::Search { query, limit } => {
+            let body = MemorySearchRequest { query: text_or_stdin(query)?, limit };
+            let response =
+                client.post_with_timeout(&["memory", "search"], &body, MODEL_TIMEOUT).await?;
+            output.print_response(client, &response, |it: &MemorySearchResponse| {
+                format_retrieved_sources(&it.sources)
+            })
+        }
+    }
+}
+
+/// Returns the files in `paths`, each with its document name.
+fn list_files(paths: &[PathBuf], name: Option<String>) -> Result<Vec<(PathBuf, String)>, CliError> {
+    let (current, mut files) = (std::env::current_dir()?, Vec::new());
+    for path in paths {
+        let is_below = |it: &&Path| {
+            it.components().all(|it| matches!(it, Component::Normal(_) | Component::CurDir))
+        };
+        let relative = Some(path.strip_prefix(&current).unwrap_or(path)).filter(is_below);
+        let base = relative.unwrap_or(path.file_name().unwrap_or_default().as_ref());
+        let name_of = |file: &Path| {
+            let name = base.join(file.strip_prefix(path).unwrap_or(file));
+            let parts = name.iter().filter(|it| *it != ".").map(|it| it.to_string_lossy());
+            parts.collect::<Vec<_>>().join("/")
+        };
+        if !path.is_dir() {
+            files.push((path.clone(), name_of(path)));
+            continue;
+        }
+        for entry in
+            ignore::WalkBuilder::new(path).require_git(false).sort_by_file_name(Ord::cmp).build()
+        {
+            let file = entry.map_err(|error| CliError::Usage(error.to_string()))?.into_path();
+            if file.is_file() {
+                let name = name_of(&file);
+                files.push((file, name));
+            }
+        }
+    }
+    match (&mut files[..], name) {
+        ([], _) => return Err(CliError::Usage("there is no file to add".to_owned())),
+        ([(_, only)], Some(name)) => *only = name,
+        (_, Some(_)) => return Err(CliError::Usage("--name needs exactly one file".to_owned())),
+        _ => {}
+    }
+    let mut names = HashSet::new();
+    if let Some((_, name)) = files.iter().find(|it| !names.insert(&it.1)) {
+        let error = format!(
+            "two files would get the name {name}; run this in a folder that has both, or add each with --name"
+        );
+        return Err(CliError::Usage(error));
+    }
+    Ok(files)
+}
+
+/// Adds each file as a document, and prints those that were added. A file that cannot be added is skipped; any other failure
+/// ends the command.
+async fn add_documents(
+    files: Vec<(PathBuf, String)>,
+    may_replace: bool,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    let stored: DocumentListResponse =
+        client.parse(&client.get(&["memory", "documents"]).await?)?;
+    let mut exit_code = 0;
+    for (file, name) in files {
+        let exists = stored.documents.iter().any(|it| it.name == name);
+        let result = match exists && !may_replace {
+            true => Err(CliError::Usage(
+                "a document of this name exists; add --replace, or choose another --name"
+                    .to_owned(),
+            )),
+            false => upload_document(&file, &name, client).await,
+        };
+        let reason = match result {
+            Ok(response) => {
+                output.print_response(client, &response, |it: &DocumentResponse| {
+                    let verb = if exists { "replaced" } else { "added" };
+                    let unit = if it.chunks == 1 { "chunk" } else { "chunks" };
+                    let line = format!(
+                        "{verb} {}: {} {unit}, embedded with {}",
+                        it.name, it.chunks, it.embedder.name
+                    );
+                    let guess = it
+                        .guessed_encoding
+                        .as_ref()
+                        .map(|it| format!("; read as {it}, which is a guess"));
+                    format!("{}\n", escape_line(&(line + &guess.unwrap_or_default())))
+                })?;
+                continue;
+            }
+            Err(CliError::Usage(reason)) => reason,
+            Err(CliError::UploadFailed { body }) if body["code"] == "INVALID_DOCUMENT" => {
+                body["error"].as_str().unwrap_or_default().to_owned()
+            }
+            Err(error) => {
+                writeln!(output.errors, "bizra: stopped at {}", escape_line(&name))?;
+                return Err(error);
+            }
+        };
+        writeln!(output.errors, "bizra: {}", escape_line(&format!("skipped {name}: {reason}")))?;
+        exit_code = 1;
+    }
+    Ok(exit_code)
+}
+
+async fn upload_document(file: &Path, name: &str, client: &NodeClient) -> Result<Value, CliError> {
+    let data = Some(BASE64_STANDARD.encode(read_bytes(file)?));
+    let request =
+        AddDocumentRequest { name: name.to_owned(), text: None, data, stream: Some(true) };
+    let style = ProgressStyle::with_template(PROGRESS_TEMPLATE)
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
+    // It is cleared when it is dropped.
+    let progress_bar = ProgressBar::no_length().with_message(escape_line(name)).with_style(style);
+    let mut events = client
+        .post_for_event_stream(&["memory", "documents"], &json!(request), MODEL_TIMEOUT)
+        .await?;
+    while let Some(event) = events.next().await? {
+        let data: Value = serde_json::from_str(&event.data)
+            .map_err(|error| client.protocol_error(error.to_string()))?;
+        match event.name.as_str() {
+            "progress" => {
+                let DocumentProgressEvent { embedded, chunks } = client.parse(&data)?;
+                progress_bar.set_length(chunks as u64);
+                progress_bar.set_position(embedded as u64);
+            }
+            "done" => return Ok(data),
+            "error" => return Err(CliError::UploadFailed { body: data }),
+            _ => {}
+        }
+    }
+    Err(client.protocol_error("the stream ended before the document was stored".to_owned()))
+}
+
+fn format_documents(documents: &[DocumentResponse]) -> String {
+    let rows = documents
+        .iter()
+        .map(|it| show::row![it.name, it.chunks, it.bytes, it.added_at, it.embedder.name]);
+    show::format_rows(&["NAME", "CHUNKS", "BYTES", "ADDED", "EMBEDDER"], rows)
+}
+
+/// Formats the document passages and patterns retrieved for an answer or a search as a table.
+pub(super) fn format_retrieved_sources(sources: &[MemoryPassage]) -> String {
+    if sources.is_empty() {
+        return "no sources: nothing in your memory matches\n".to_owned();
+    }
+    let rows = sources.iter().map(|it| {
+        let text = it.text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let origin = it.document.as_ref().unwrap_or(&it.pattern);
+        show::row![
+            format!("[{}]", it.number),
+            format!("{:.2}", it.score),
+            origin,
+            truncate_for_table_cell(&text)
+        ]
+    });
+    show::format_rows(&["SOURCE", "SCORE", "FROM", "TEXT"], rows)
+}
