@@ -18,7 +18,7 @@ BATCH, RECORDS_PER_SECOND = 200, 6000
 
 def node_with_records(count):
     """Starts a node, and sends it `count` invalid requests, which are the cheapest that leave a record."""
-    node = Node(f"requests.records_max = {count}\nlog.level = \"warn\"\n").start()
+    node = Node(f"requests.records_max = {count}\nlog.filter = \"warn\"\n").start()
     head = f"POST /v1/chat/completions HTTP/1.1\r\nhost: 127.0.0.1\r\nauthorization: Bearer {node.key}\r\ncontent-type: application/json\r\n"
     start = time.monotonic()
     with socket.create_connection(("127.0.0.1", node.port)) as connection:
