@@ -97,7 +97,7 @@ pub(super) fn client_program(headers: &HeaderMap) -> Option<String> {
     Some(format!("{:.64}", headers.get(USER_AGENT)?.to_str().ok()?.split(' ').next()?))
 }
 
-/// What is known of an inference request before it is read, in case it never reaches the router.
+/// The known parts of an inference request that is not yet read, in case it never reaches the router.
 #[derive(Debug)]
 pub(super) struct UnreadRequest {
     id: RequestId,

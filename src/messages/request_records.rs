@@ -147,7 +147,7 @@ impl TrackedRequests {
 pub struct Requester {
     /// Storage id of the account.
     owner: String,
-    /// Its name in records.
+    /// Name of the account in records.
     account: String,
     rules: ConversationRules,
 }
@@ -293,7 +293,7 @@ struct Progress {
 pub struct RunningRequest {
     /// Storage id of its account.
     pub owner: String,
-    /// Its account's reaction to a loop.
+    /// The account's reaction to a loop.
     pub on_loop: LoopPolicy,
     progress: Mutex<Progress>,
     cancel_reason: OnceLock<&'static str>,
@@ -400,7 +400,7 @@ pub struct TrackedRequest {
     has_ended: bool,
     /// The request.
     pub running: Arc<RunningRequest>,
-    /// Its turn of a conversation, if it is one.
+    /// The turn of a conversation, if the request is one.
     pub turn: Option<OpenTurn>,
     /// Reason why its conversation may not go on.
     pub refusal: Option<String>,

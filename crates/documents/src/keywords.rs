@@ -53,7 +53,7 @@ impl Tokenizer for Terms {
 pub struct KeywordHit<Id> {
     /// The chunk.
     pub id: Id,
-    /// Its BM25 score, above 0.
+    /// BM25 score, above 0.
     pub score: f32,
     /// Whether it has more than half of the terms.
     pub has_most_terms: bool,

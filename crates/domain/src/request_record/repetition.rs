@@ -74,7 +74,7 @@ static NOISE: LazyLock<Regex> = LazyLock::new(|| {
     regex(&format!("(?i-u){}", patterns.join("|")))
 });
 
-/// What also differs between two reports of one failure. In a success, it may be all that shows the progress.
+/// Further parts that differ between two reports of one failure. In a success, they may be all that shows the progress.
 static FAILURE_NOISE: LazyLock<Regex> = LazyLock::new(|| {
     let patterns = [
         r"\b(?:\d+m)?\d+ ?s(?:ec(?:ond)?s?)?\b|\d\d?:\d\d:\d\d(?:[.,]\d+)?",

@@ -98,7 +98,7 @@ fn turn_keys(opening: u64, question: u64, answer: u64) -> TurnKeys {
     [opening ^ question ^ answer, opening ^ answer, question ^ answer, opening ^ question]
 }
 
-/// What the node keeps of a chat request until it has ended.
+/// Hashes of a chat request, kept until it has ended.
 #[derive(Clone, Debug, Default)]
 pub struct PromptFingerprint {
     opening: u64,
