@@ -2,18 +2,25 @@
 
 The collection has 1,400 abstracts and 225 questions with graded judgements. Download and unpack
 http://ir.dcs.gla.ac.uk/resources/test_collections/cran/cran.tar.gz, and pass its folder.
+
+With --other DIR, instead the time of a search in 20,000 chunks, beside the bizra-api in DIR.
 """
 
 import json
 import math
+import random
 import re
+import shutil
+import statistics
 import subprocess
+import sys
+import time
 from collections import defaultdict
 from pathlib import Path
 
-from harness import Node, model_file, option_parser, peer, print_header, print_row, version
+from harness import Node, alternate, model_file, option_parser, peer, print_comparison, print_header, print_row, version
 
-DEPTH = 10
+DEPTH, CHUNKS = 10, 20_000
 # Runs in the peer's environment. It truncates abstracts at the model's 256 tokens.
 REFERENCE = f"""
 import json, sys
@@ -87,12 +94,44 @@ def print_score(system: str, rankings: list[Ranking]) -> None:
     print_row(system, f"{sum(ndcg(ranking, gains[number]) for number, ranking in enumerate(rankings)) / len(questions):.4f}")
 
 
-parser = option_parser()
+def compare_search_time(other: Path) -> None:
+    """Stores each abstract many times as a pattern, with its vector slightly changed. Embedding all would take ten minutes."""
+    theirs = Node()
+    theirs.cli("models", "import", model_file("all-minilm"), "--name", "all-minilm")
+    theirs.launch = lambda: theirs.spawn(other / "bizra-api", "--data-dir", theirs.data)
+    embedder = theirs.start().api("/memory/documents", {"name": "first", "text": "First."})["embedder"]
+    texts = [text[:1024] for text in abstracts.values()]
+    batches = (theirs.call("/api/embed", {"model": "all-minilm", "input": texts[at : at + 64]}) for at in range(0, len(texts), 64))
+    originals = list(zip(texts, (vector for it in batches for vector in it["embeddings"])))
+    for start in range(0, CHUNKS, 50):
+        copies = ((number, *originals[number % len(originals)]) for number in range(start, start + 50))
+        entries = [{"content": f"{text} {number}", "embedder": embedder, "embedding": [round(it + random.gauss(0, 0.02), 4) for it in vector]} for number, text, vector in copies]
+        theirs.api("/patterns/batch", {"patterns": entries})
+    theirs.stop()
+    ours = Node()
+    shutil.copytree(theirs.data, ours.data, ignore=shutil.ignore_patterns("node.toml"), dirs_exist_ok=True)
+
+    def measure(node: Node) -> dict[str, float]:
+        def milliseconds(question: str) -> float:
+            start = time.perf_counter()
+            node.api("/memory/search", {"query": question})
+            return (time.perf_counter() - start) * 1000
+
+        return {f"ms per search in {CHUNKS:,} chunks": statistics.median(map(milliseconds, questions))}
+
+    print_header("", "this build", "other build", "ratio")
+    print_comparison(*alternate(measure, [ours.start(), theirs.start()], 5))
+
+
+parser = option_parser(other="")
 parser.add_argument("folder", type=Path, help="folder with cran.all.1400, cran.qry and cranqrel")
-folder = parser.parse_args().folder
+options = parser.parse_args()
+folder = options.folder
 # Two records have no abstract.
 abstracts = {number: text for number, text in enumerate(read_texts(folder / "cran.all.1400")) if text}
 questions, gains = read_texts(folder / "cran.qry"), read_gains(folder / "cranqrel")
+if options.other:
+    sys.exit(compare_search_time(Path(options.other).resolve()))
 print_header("system", f"nDCG@{DEPTH}")
 print_score(f"sentence-transformers {version('sentence-transformers')}", reference())
 print_score("node, `/api/v1/patterns`", patterns(start_node()))

@@ -97,9 +97,9 @@ pub mod actors {
 pub mod adapters {
     pub mod agent_io;
     pub mod constitution_file;
+    pub mod extract;
     #[cfg(feature = "otlp")]
     pub mod otlp;
-    pub mod pdf;
     pub mod sandbox;
     pub mod webhook;
 }
@@ -160,6 +160,7 @@ pub mod http {
     mod request_log;
     mod request_records;
     mod rerank;
+    mod resumable;
     pub mod router;
     mod secrets;
     pub mod server;

@@ -4,8 +4,9 @@
 // `savesPending`, `saveError`, `notice`, and while an answer is running its `AbortController` as `running`.
 //
 // Messages form a tree, so that an edit loses nothing: each has the index of its `parent`, and `leaf` is the index of the
-// last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
-// `calls`, `proof`, `error`, `isRejected`, `isRunning`, `wait` or `isStopped`, and has the `system` prompt, `tools` and `options` of its request.
+// last one shown. A message is `{ role, text, parent }`. A user's may have `images` and `files`. An answer may have `reasoning`,
+// `calls`, `proof`, `error`, `isRejected`, `isRunning`, `wait`, `isStopped`, `isDisconnected` or the id of its unfinished `stream`. It has the `system`
+// prompt, `tools`, `options` and `searched` files of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
 import { NodeError, account, sendInteractive, hasSignedOut, createStore } from "./node.js";
 import { download } from "./words.js";
@@ -26,7 +27,7 @@ let lastOpened = null;
 const pathOf = (id) => `/api/v1/conversations/${encodeURIComponent(id)}`;
 const isUnsaved = () => account.get()?.savesChats === false;
 // `crypto.randomUUID` is missing on pages that are served over plain HTTP.
-const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
+export const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
 
 export function update(chat, changes) {
   chat.set({ ...chat.get(), ...changes });
@@ -49,7 +50,12 @@ export const isSettled = (chat) => !isBusy(chat) && !chat.get().saveError;
 export const hasFailedToSave = (chat) => Boolean(chat.get().saveError) && chat.get().saveError.code !== "CONVERSATIONS_DISABLED";
 
 /** Whether leaving the page would lose messages that the user expects to be saved. */
-export const hasUnsavedWork = () => [...chats].some((chat) => isBusy(chat) || hasFailedToSave(chat));
+export const hasUnsavedWork = () => [...chats].some((chat) => {
+  const { running, messages, leaf, savesPending, saveError } = chat.get();
+  // The node finishes a saved answer by itself, but only this page runs tools.
+  const goesOn = messages[leaf]?.stream && !messages[leaf].tools && !saveError;
+  return (running && !goesOn) || savesPending > 0 || hasFailedToSave(chat);
+});
 
 addEventListener("beforeunload", (event) => !hasSignedOut && hasUnsavedWork() && event.preventDefault());
 
@@ -109,7 +115,10 @@ async function detach(chat) {
   const response = await sendInteractive("GET", pathOf(chat.get().id)).catch((error) => {
     throw error.status === 404 ? new NodeError(404, { error: "This conversation was deleted elsewhere.", code: "CONVERSATION_DELETED" }) : error;
   });
-  const { content } = await response.json();
+  const { content, revision } = await response.json();
+  // Two pages that follow the same answer both save it.
+  const outline = ({ title, messages }) => JSON.stringify([title, messages.map((it) => [it.text, it.envelope_id ?? null])]);
+  if (outline(content) === outline(chat.get())) return update(chat, { revision });
   const erased = new Set(content.messages.filter((it) => it.envelope_id && !it.text && !it.metadata).map((it) => it.envelope_id));
   const messages = chat.get().messages.map((it) => (erased.has(it.envelope_id) ? { role: it.role, text: "", parent: it.parent, envelope_id: it.envelope_id } : it));
   update(chat, { id: randomId(), revision: 0, messages, notice: "This conversation was changed elsewhere, so your version was saved as a copy." });
@@ -167,7 +176,7 @@ export function branch(messages, leaf) {
 export function append(chat, message) {
   const { messages, title } = chat.get();
   const firstWords = [...message.text.trim().replace(/\s+/g, " ").slice(0, 200)].slice(0, 60).join("");
-  update(chat, { messages: [...messages, message], leaf: messages.length, title: title || firstWords || "Image", notice: null });
+  update(chat, { messages: [...messages, message], leaf: messages.length, title: title || firstWords || message.files?.[0].name.slice(0, 60).toWellFormed() || "Image", notice: null });
   return messages.length;
 }
 
@@ -214,17 +223,21 @@ export async function remove(id) {
 /** Returns the numbers of the sources that `text` cites, as in [1] or [2, 3]. */
 export const citedNumbers = (text) => new Set(text.match(/\[\d+(, *\d+)*\]/g)?.join().match(/\d+/g).map(Number));
 
+/** Says where a source is from: `manual.pdf, page 3, from ann`. */
+export const originOf = ({ document, page, shared_by: owner }) => [document ?? "Saved note", page && `page ${page}`, owner && `from ${owner}`].filter(Boolean).join(", ");
+
 /** Downloads the shown messages as Markdown ("md"), or everything as the API's JSON ("json"). */
 export async function exportChat(id, format) {
   const state = (await loaded(id)).get();
   const name = `${state.title.replace(/[^\p{L}\p{M}\p{N}]+/gu, "-").replace(/^-|-$/g, "") || "conversation"}.${format}`;
   if (format === "json") return download(name, "application/json", JSON.stringify(contentOf(state), null, 2));
-  const section = ({ role, text, calls = [], proof }) => [
+  const section = ({ role, text, files = [], calls = [], proof }) => [
     `## ${role === "user" ? "User" : "Assistant"}`,
+    ...files.map((it) => `Attached: ${it.name}`),
     text,
     ...calls.map((call) => `Tool call \`${call.name}\`:\n\n${`${call.arguments}\n${call.result ?? ""}`.replace(/^/gm, "    ")}`),
     ...(proof?.memory?.sources ?? []).filter(({ number }) => citedNumbers(text).has(number))
-      .map((source) => `[${source.number}] ${source.document ?? "Saved note"}:\n\n${source.text.replace(/^/gm, "> ")}`),
+      .map((source) => `[${source.number}] ${originOf(source)}:\n\n${source.text.replace(/^/gm, "> ")}`),
   ];
   const system = state.settings.system ? ["## System", state.settings.system] : [];
   const sections = branch(state.messages, state.leaf).flatMap((index) => section(state.messages[index]));

@@ -1,4 +1,4 @@
-// Envelopes view: search in the envelopes that this node has signed. An API key sees only its own.
+// Proofs view: search in the envelopes that this node has signed. An API key sees only its own.
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { ConfirmButton, useAction } from "./controls.js";
 import { account, sendInteractive, subscribe, usePolling } from "./node.js";
@@ -63,12 +63,12 @@ function Entry({ match: { index, stored_ms: storedMs, account: requester, envelo
     else onErased();
   });
   const erase = () => sendInteractive("POST", "/api/v1/pci/envelopes/erase", { ids: [envelope.id] }).then(onErased);
-  const subject = `envelope ${index}`;
+  const subject = `proof ${index}`;
   return html`<li class="row envelope">
     <div>
       ${envelope?.preview
         ? html`<p class="preview" dir="auto">${highlighted(envelope.preview, query)}</p>`
-        : html`<p class="absent">${!envelope ? "Erased or not stored. Only its hashes remain." : envelope.kind === "refusal" ? "A gate refused this answer." : "No text."}</p>`}
+        : html`<p class="absent">${!envelope ? "Erased or not stored. Only its hashes remain." : envelope.kind === "refusal" ? "The node refused this answer." : "No text."}</p>`}
       <p class="quiet details">
         <time>${new Date(envelope?.at ?? storedMs).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })}</time>
         ${isOwner && requester && html`<span class="badge">${accountName(requester)}</span>`}
@@ -107,22 +107,22 @@ function Search() {
   const status = () => {
     if (isBusy) return "Searching\u2026";
     if (error) return "";
-    if (matches.length === 0 && next === null) return query || requester ? "No envelope matches." : "No envelopes yet.";
-    return `${matches.length} shown${next === null ? "." : "; older envelopes have not been searched yet."}`;
+    if (matches.length === 0 && next === null) return query || requester ? "No proof matches." : "No proofs yet.";
+    return `${matches.length} shown${next === null ? "." : "; older proofs have not been searched yet."}`;
   };
   return html`
     <form class="toolbar" role="search" onSubmit=${refresh}>
-      <input type="search" aria-label="Search envelopes" placeholder="Search by text, model${isOwner ? ", key" : ""} or id" maxlength="200" onInput=${(event) => setQuery(event.target.value.trim())} />
+      <input type="search" aria-label="Search proofs" placeholder="Search by text, model${isOwner ? ", key" : ""} or id" maxlength="200" onInput=${(event) => setQuery(event.target.value.trim())} />
       ${isOwner && html`<select aria-label="Account" value=${requester} onChange=${(event) => setRequester(event.target.value)}>
         <option value="">All accounts</option>
         ${["owner", "anonymous", ...keys.map((it) => `key:${it.name}`).sort()].map((it) => html`<option key=${it} value=${it}>${accountName(it)}</option>`)}
       </select>`}
-      <button class=${hasNewer ? "main" : ""}>${hasNewer ? "Show new envelopes" : "Refresh"}</button>
+      <button class=${hasNewer ? "main" : ""}>${hasNewer ? "Show new proofs" : "Refresh"}</button>
     </form>
     <${ErrorMessage} error=${error} />
     <ul aria-busy=${Boolean(isBusy)}>${matches.map((it) => html`<${Entry} key=${it.index} match=${it} query=${query} onErased=${() => markErased(it.index)} />`)}</ul>
     <div class="actions">
-      ${next !== null && html`<button aria-busy=${Boolean(isBusy)} onClick=${() => isBusy || more()}>Show older envelopes</button>`}
+      ${next !== null && html`<button aria-busy=${Boolean(isBusy)} onClick=${() => isBusy || more()}>Show older proofs</button>`}
       <p class="quiet" role="status">${status()}</p>
     </div>`;
 }
@@ -130,8 +130,8 @@ function Search() {
 export function Envelopes() {
   const { isOwner } = account.get();
   return html`<section>
-    <h1>Envelopes</h1>
-    <p>The node signs each ${isOwner ? "answer" : "of your answers"} in an envelope, which proves what the model said. An envelope holds the answer, and only a hash of the question.</p>
+    <h1>Proofs</h1>
+    <p>The node signs each ${isOwner ? "answer" : "of your answers"}, which proves what the model said. A proof holds the answer, and only a hash of the question.</p>
     <${Search} />
   </section>`;
 }

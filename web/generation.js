@@ -1,13 +1,17 @@
 // Generates the answers of a conversation, and runs the tools that the model calls.
-import { append, branch, changeMessage, save, update, usesMemory } from "./conversation.js";
-import { NodeError, sendInteractive, readSseEvents } from "./node.js";
+import { filesThatDoNotFit, promptText, storeForSearch } from "./attachments.js";
+import { append, branch, changeMessage, hasFailedToSave, randomId, save, update, usesMemory } from "./conversation.js";
+import { NodeError, send, sendInteractive, readSseEvents } from "./node.js";
 
 /** Maximum rounds of tool calls per question. After that, the model must answer without tools. */
 const TOOL_ROUNDS_MAX = 8;
 /** Interval at which streamed text is shown. */
 const UPDATE_INTERVAL_MS = 30;
 /** Codes of the errors that the content of a message causes, and would cause again. */
-const REJECTION_CODES = ["CONSTITUTION_VIOLATION", "context_length_exceeded", "BODY_TOO_LARGE"];
+const REJECTION_CODES = ["CONSTITUTION_VIOLATION", "context_length_exceeded", "PROMPT_TOO_LONG", "BODY_TOO_LARGE", "FILE_TOO_LONG"];
+/** Attempts in a row to reach the node again during an answer, and the delay between them. */
+const RECONNECTS_MAX = 20;
+const RECONNECT_DELAY_MS = 1500;
 
 /** Whether `error` is about the messages themselves, as is an image for a model without vision. */
 const isRejection = (error) => REJECTION_CODES.includes(error.code) || /^(messages|images)/.test(error.body?.error?.param ?? "");
@@ -36,12 +40,18 @@ function toRequestMessages({ role, text, images, calls, reasoning }) {
   return [{ role, content: text ? [{ type: "text", text }, ...parts] : parts }];
 }
 
+/** Returns the messages that the prompt for the answer `at` is made of. */
+function historyOf(messages, at) {
+  const history = branch(messages, messages[at].parent).map((index) => messages[index]);
+  // A rejected message would be rejected again as part of the next request's history.
+  return history.filter(({ role, error }, index) => !error && !(role === "user" && history[index + 1]?.isRejected));
+}
+
 /** Returns the request for the answer `at`. A proof covers exactly this. */
 export function promptOf(messages, at) {
-  const { parent, system, tools, options } = messages[at];
-  const history = branch(messages, parent).map((index) => messages[index]);
-  // A rejected message would be rejected again as part of the next request's history.
-  const accepted = history.filter(({ role, error }, index) => !error && !(role === "user" && history[index + 1]?.isRejected));
+  const { system, tools, options, searched = [] } = messages[at];
+  const withFiles = (it) => (it.files ? { ...it, text: [...it.files.map((file) => promptText(file, searched.includes(file.id))), it.text].join("\n\n").trim() } : it);
+  const accepted = historyOf(messages, at).map(withFiles);
   const turns = [];
   for (const message of accepted.filter((it) => toRequestMessages(it).length > 0)) {
     // Some chat templates refuse two user messages in a row, so an unanswered question joins the next one.
@@ -51,12 +61,67 @@ export function promptOf(messages, at) {
   return { ...options, messages: [...(system ? [{ role: "system", content: system }] : []), ...turns.flatMap(toRequestMessages)], tools };
 }
 
-/** Streams a completion into the message `at`. */
-async function stream(chat, at, signal) {
-  const { settings } = chat.get();
-  changeMessage(chat, at, { options: { model: settings.model, ...settings.sampling, bizra: { memory: usesMemory(settings) } } });
-  const request = { ...promptOf(chat.get().messages, at), stream: true };
-  const response = await sendInteractive("POST", "/v1/chat/completions", request, signal);
+const streamPath = (id) => `/api/v1/streams/${id}`;
+
+/** Cancels the generation of a stream, and frees its copy on the node. */
+const deleteStream = (id) => send("DELETE", streamPath(id)).catch(() => {});
+
+/** Requests the answer `at`. Files are searched if they do not fit, or if the model then finds that they do not. */
+async function complete(chat, at, signal) {
+  const { settings, messages } = chat.get();
+  const history = historyOf(messages, at);
+  const files = history.flatMap((it) => it.files ?? []);
+  const request = async (searched) => {
+    const names = await storeForSearch(chat, searched, (wait) => changeMessage(chat, at, { wait }), signal);
+    const bizra = { memory: usesMemory(settings), documents: names.length > 0 ? names : undefined };
+    const stream = randomId();
+    changeMessage(chat, at, { wait: undefined, stream, searched: files.length > 0 ? searched.map((it) => it.id) : undefined, options: { model: settings.model, ...settings.sampling, bizra } });
+    save(chat);
+    const body = { ...promptOf(chat.get().messages, at), stream: true };
+    await follow(chat, at, sendInteractive("POST", "/v1/chat/completions", body, signal, { "x-bizra-stream-id": stream }), signal);
+  };
+  const previous = history.findLast((it) => it.options);
+  const known = previous?.options.model === settings.model ? previous.searched ?? [] : [];
+  const tooLong = await filesThatDoNotFit(history.map((it) => ({ ...it, files: it.files?.filter(({ id }) => !known.includes(id)) })), settings.model, signal);
+  const searched = files.filter((it) => known.includes(it.id) || tooLong.includes(it));
+  await request(searched).catch((error) => {
+    const isTooLong = isRejection(error) && !["CONSTITUTION_VIOLATION", "FILE_TOO_LONG"].includes(error.code);
+    if (!isTooLong || searched.length === files.length) throw error;
+    deleteStream(chat.get().messages[at].stream);
+    return request(files);
+  });
+}
+
+/** Reads the promised `response` into the answer `at`. The node goes on without us, so after a break it is read again. */
+async function follow(chat, at, response, signal) {
+  const { stream } = chat.get().messages[at];
+  // Nobody could come back to the answer of a chat that is not saved.
+  const abandon = () => chat.get().revision === 0 && deleteStream(stream);
+  addEventListener("pagehide", abandon);
+  try {
+    for (let failures = 0, longest = 0; ; response = send("GET", streamPath(stream), undefined, signal)) {
+      try {
+        return await readAnswer(chat, at, await response);
+      } catch (error) {
+        const { text, reasoning = "" } = chat.get().messages[at];
+        // A locked phone fails for as long as it is locked.
+        failures = document.hidden || text.length + reasoning.length > longest ? 0 : failures + 1;
+        longest = Math.max(longest, text.length + reasoning.length);
+        if (signal.aborted || !isDisconnect(error) || failures > RECONNECTS_MAX) throw error;
+      }
+      changeMessage(chat, at, { wait: "reconnecting" });
+      await new Promise((resolve) => setTimeout(resolve, failures > 0 || document.hidden ? RECONNECT_DELAY_MS : 0));
+    }
+  } finally {
+    removeEventListener("pagehide", abandon);
+  }
+}
+
+/** Whether `error` says that the node was not reached. A proxy reports that with a body that is not the node's. */
+const isDisconnect = (error) => error instanceof TypeError || error.status === 0 || (error.status >= 502 && !error.body.error);
+
+/** Streams a response into the message `at`, from its start. */
+async function readAnswer(chat, at, response) {
   const answer = { text: "" };
   let timer = null;
   const flush = () => {
@@ -110,7 +175,7 @@ async function answerOnce(chat, parent, mayUseTools, signal) {
     const definitions = offered.map(({ name, description, inputSchema }) => ({ type: "function", function: { name, description, parameters: inputSchema } }));
     const tools = definitions.length > 0 ? definitions : undefined;
     changeMessage(chat, at, { tools });
-    await stream(chat, at, signal);
+    await complete(chat, at, signal);
     let { calls = [] } = chat.get().messages[at];
     for (const [index, call] of calls.entries()) {
       calls = calls.with(index, await runTool(call, tools, signal));
@@ -118,15 +183,48 @@ async function answerOnce(chat, parent, mayUseTools, signal) {
     }
     return Boolean(tools) && calls.length > 0;
   } catch (error) {
-    if (isRejection(error)) changeMessage(chat, at, { isRejected: true });
-    if (signal.aborted) changeMessage(chat, at, { isStopped: true });
-    // The gates check the complete answer, so rejected text has already been streamed. Remove it.
-    else if (error.code === "CONSTITUTION_VIOLATION") changeMessage(chat, at, { text: "", reasoning: undefined, error: `The gates refused this: ${error.message}` });
-    else changeMessage(chat, at, { error: error instanceof TypeError ? "The connection to the node was lost." : error.message });
+    showFailure(chat, at, error, signal);
     return false;
   } finally {
-    changeMessage(chat, at, { isRunning: false });
+    changeMessage(chat, at, { isRunning: false, wait: undefined });
   }
+}
+
+function showFailure(chat, at, error, signal) {
+  if (isRejection(error)) changeMessage(chat, at, { isRejected: true });
+  if (signal.aborted) changeMessage(chat, at, { isStopped: true });
+  // The gates check the complete answer, so rejected text has already been streamed. Remove it.
+  else if (error.code === "CONSTITUTION_VIOLATION") changeMessage(chat, at, { text: "", reasoning: undefined, error: `The gates refused this: ${error.message}` });
+  else if (error.code === "STREAM_UNKNOWN") changeMessage(chat, at, { error: "The answer was interrupted, and the node no longer has it." });
+  else if (isDisconnect(error)) changeMessage(chat, at, { isDisconnected: true, error: "The connection to the node was lost." });
+  else changeMessage(chat, at, { error: error.message });
+}
+
+/** Saves the answers that have ended, and deletes their streams. One whose connection was lost is resumed when it is next opened. */
+function finish(chat) {
+  const ended = [...chat.get().messages.entries()].filter(([, it]) => it.stream && !it.isDisconnected);
+  for (const [at] of ended) changeMessage(chat, at, { stream: undefined });
+  update(chat, { running: null });
+  const saved = save(chat);
+  // A stopped answer must stop at once, but a finished one is safe only once it is saved.
+  for (const [, { stream, proof }] of ended) (proof ? saved : Promise.resolve()).then(() => (proof && hasFailedToSave(chat)) || deleteStream(stream));
+}
+
+/** Follows an answer that was running when `chat` was last saved. Its tool calls are not run: another page may be doing that. */
+export async function resumeAnswer(chat) {
+  const { messages } = chat.get();
+  const at = messages.findLastIndex((it) => it.stream && !it.proof && (it.isStopped || it.isDisconnected));
+  if (at < 0 || chat.get().running) return;
+  const running = new AbortController();
+  update(chat, { running });
+  changeMessage(chat, at, { isRunning: true, isStopped: undefined, isDisconnected: undefined, error: undefined });
+  const response = send("GET", streamPath(messages[at].stream), undefined, running.signal);
+  await follow(chat, at, response, running.signal).catch((error) => showFailure(chat, at, error, running.signal));
+  changeMessage(chat, at, { isRunning: false, wait: undefined });
+  const { proof, calls } = chat.get().messages[at];
+  // Otherwise the page that started it may be saving another outcome.
+  if (running.signal.aborted || (proof && !calls)) finish(chat);
+  else update(chat, { running: null });
 }
 
 /** Answers the user's message `at`. An earlier answer to it is kept as another version. */
@@ -137,14 +235,13 @@ export async function generateAnswer(chat, at) {
   for (let round = 0, parent = at; await answerOnce(chat, parent, round < TOOL_ROUNDS_MAX, running.signal); round += 1) {
     parent = chat.get().leaf;
   }
-  update(chat, { running: null });
-  save(chat);
+  finish(chat);
 }
 
 /** Adds a message of the user after the message `parent`, and answers it. */
-export async function sendMessage(chat, { text, images, parent = chat.get().leaf }) {
+export async function sendMessage(chat, { text, images, files, parent = chat.get().leaf }) {
   if (chat.get().running) return;
-  const at = append(chat, { role: "user", text: text.toWellFormed(), images, parent });
+  const at = append(chat, { role: "user", text: text.toWellFormed(), images, files, parent });
   save(chat);
   await generateAnswer(chat, at);
 }

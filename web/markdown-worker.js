@@ -46,6 +46,15 @@ const marked = new Marked({
       return match && mathToken("math", match, Boolean(match[1] ?? match[2]));
     },
     renderer: (token) => typeset(token),
+  }, {
+    // As in [1] or [2, 3]. Each number opens its source.
+    name: "citation",
+    level: "inline",
+    tokenizer(source) {
+      const [raw, numbers] = /^\[(\d{1,4}(?:, *\d{1,4})*)\](?!\()/.exec(source) ?? [];
+      if (raw && !this.lexer.tokens.links?.[numbers]) return { type: "citation", raw };
+    },
+    renderer: ({ raw }) => raw.replace(/\[?\d+\]?/g, '<span class="citation">$&</span>'),
   }],
   hooks: {
     // An asterisk in a formula must not close an emphasis.

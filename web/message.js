@@ -1,19 +1,22 @@
 // One message of a conversation. An answer shows its reasoning, tool calls, sources and proof.
 import { Component, html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
-import { branch, citedNumbers, showVersion } from "./conversation.js";
+import { FileChip } from "./attachments.js";
+import { branch, citedNumbers, originOf, showVersion } from "./conversation.js";
 import { direction } from "./direction.js";
 import { generateAnswer, sendMessage, promptOf } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Markdown } from "./markdown.js";
+import { account } from "./node.js";
 import { verifyEnvelope, downloadBundle, showProof } from "./proof.js";
-import { StatusDot, DefinitionList, ErrorMessage, copyText, formatDuration, formatUsd } from "./words.js";
+import { StatusDot, DefinitionList, ErrorMessage, Warnings, copyText, formatDuration, formatUsd, plural } from "./words.js";
 
-const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+/** Number of sources above which those that are not cited are folded. */
+const LISTED_SOURCES_MAX = 4;
 
 /** Collapsible section whose content is rendered only while it is open. */
-function Disclosure({ summary, class: name, children }) {
+function Disclosure({ summary, class: name, children, ...attributes }) {
   const [isOpen, setOpen] = useState(false);
-  return html`<details class="disclosure ${name}" onToggle=${(event) => setOpen(event.target.open)}>
+  return html`<details class="disclosure ${name}" ...${attributes} onToggle=${(event) => setOpen(event.target.open)}>
     <summary>${summary}</summary>
     ${isOpen && children}
   </details>`;
@@ -32,12 +35,35 @@ function Sources({ chat, at, sources, text }) {
   // Sources of earlier questions stay in the prompt, and were listed under their own answers.
   const ownTurn = promptOf(chat.get().messages, at).messages.filter(({ role }) => role === "user").length - 1;
   const shown = sources.filter(({ number, turn }) => turn === ownTurn || cited.has(number));
-  if (shown.length === 0) return html`<p class="quiet">Memory added nothing for this question.</p>`;
-  return html`<div class="sources" role="group" aria-label="Sources">${shown.map((source) => html`
-    <${Disclosure} class="source" summary=${html`<span>[${source.number}] <bdi>${source.document ?? "Saved note"}</bdi>${cited.has(source.number) ? "" : " (not cited)"}</span>`}>
-      <p dir=${direction(source.text)}>${source.text}</p>
-    <//>`)}
+  if (shown.length === 0) return html`<p class="quiet">Your documents added nothing for this question.</p>`;
+  const { listed = [], folded } = Object.groupBy(shown, (it) => (shown.length <= LISTED_SOURCES_MAX || cited.has(it.number) ? "listed" : "folded"));
+  const passage = (source) => html`<${Disclosure} class="source" data-number=${source.number}
+    summary=${html`<span>[${source.number}] <bdi>${originOf(source)}</bdi>${cited.has(source.number) ? "" : " (not cited)"}</span>`}>
+    <p dir=${direction(source.text)}>${source.text}</p>
+  <//>`;
+  return html`<div class="sources" role="group" aria-label="Sources">
+    ${listed.map(passage)}
+    ${folded && html`<${Disclosure} class="uncited" summary=${html`<span>${plural(folded.length, "passage")} read, not cited</span>`}>${folded.map(passage)}<//>`}
   </div>`;
+}
+
+/** Opens the passage of a citation that was clicked. */
+function openCitation({ target, currentTarget: answer }) {
+  const source = target.matches(".citation") && answer.querySelector(`.source[data-number="${Number(target.textContent.match(/\d+/))}"]`);
+  if (!source) return;
+  source.open = true;
+  source.firstChild.focus();
+}
+
+/** Says how the answer `at` got the attached files: each new one, and those that are searched. */
+function FileUse({ chat, at }) {
+  const { messages } = chat.get();
+  const { searched, parent } = messages[at];
+  if (!searched) return null;
+  const files = branch(messages, parent).flatMap((index) => messages[index].files?.filter((it) => index === parent || searched.includes(it.id)) ?? []);
+  return files.map(({ id, name }) => html`<p class="quiet file-use">
+    <bdi>${name}</bdi> ${searched.includes(id) ? "was searched. It is too long for this model, which saw only some passages." : "was read whole."}
+  </p>`);
 }
 
 /** Names the machines that generated an answer; there are several after a failover. */
@@ -93,7 +119,7 @@ function Proof({ chat, at, message }) {
         ["Engine", payload.engine ?? payload.attempts?.at(-1)?.backend],
         ["Sent to", [...new Set(payload.egress?.map((it) => it.destination))].join(", ")],
         ["Redacted", redacted.map(([kind, count]) => `${count} ${kind}`).join(", ")],
-        ["Gates passed", gates.output?.passed.join?.(", ")],
+        ["Gates passed", account.get()?.isOwner ? gates.output?.passed.join?.(", ") : null],
         ["Preferences", proof.preferences?.text],
         ["Tokens", `${payload.prompt_tokens?.toLocaleString()} in the prompt, ${payload.completion_tokens?.toLocaleString()} generated`],
         ["Cache miss", proof.cache_miss],
@@ -118,7 +144,7 @@ function Versions({ chat, at, versions, isLocked }) {
 
 const CopyButton = ({ text }) => text && html`<${IconButton} icon="copy" label="Copy" onClick=${(event) => copyText(text, event.currentTarget)} />`;
 
-function Editor({ chat, message: { text, images, parent }, close }) {
+function Editor({ chat, message: { text, images, files, parent }, close }) {
   const textarea = useRef();
   // `useEffect` runs after the next frame, and would overwrite what was typed by then.
   useLayoutEffect(() => {
@@ -128,7 +154,7 @@ function Editor({ chat, message: { text, images, parent }, close }) {
   const submit = (event) => {
     event.preventDefault();
     if (!textarea.current.value.trim() || chat.get().running) return;
-    sendMessage(chat, { text: textarea.current.value.trim(), images, parent });
+    sendMessage(chat, { text: textarea.current.value.trim(), images, files, parent });
     close();
   };
   const onKeyDown = (event) => (event.key === "Escape" ? close() : isSendKey(event) && submit(event));
@@ -148,6 +174,8 @@ function Question(props) {
   return html`<li class="asked">
     <div class="bubble">
       <span class="hidden">You: </span>
+      ${message.files && html`<div class="attached">${message.files.map((file) => html`<${FileChip} file=${file} />`)}</div>`}
+      ${message.files?.map((file) => html`<${Warnings} ...${file} />`)}
       ${message.text.split(/\n\n/).map((text) => html`<p dir=${direction(text)}>${text}</p>`)}
       ${message.images?.map((url) => html`<img src=${url} alt="Attached image" />`)}
     </div>
@@ -173,12 +201,13 @@ function Answer(props) {
   const note = proof ? UNFINISHED[proof.envelope.payload.finish_reason]
     : envelopeId ? "The node's owner has erased this answer."
     : isStopped && "Stopped. An incomplete answer has no proof.";
-  return html`<li class="answered" aria-busy=${Boolean(isRunning)}>
+  return html`<li class="answered ${proof?.memory?.sources.length > 0 ? "has-sources" : ""}" aria-busy=${Boolean(isRunning)} onClick=${openCitation}>
     <span class="hidden">Answer: </span>
     ${reasoning && html`<${Disclosure} class="reasoning" summary=${html`<span class=${isThinking ? "waiting" : ""}>Reasoning</span>`}><${Markdown} text=${reasoning} /><//>`}
     <${Markdown} key="text" text=${text} />
     ${(wait || isThinking && !reasoning) && html`<p class="waiting" role="status">${wait ? wait[0].toUpperCase() + wait.slice(1) : "Waiting for the model"}</p>`}
     ${calls?.map((call) => html`<${ToolCall} call=${call} isRunning=${isRunning} />`)}
+    ${!error && html`<${FileUse} chat=${chat} at=${at} />`}
     ${proof?.memory && !calls && html`<${Sources} chat=${chat} at=${at} sources=${proof.memory.sources} text=${text} />`}
     ${error && html`<p class="problem" role="alert">${error}</p>`}
     ${note && html`<p class="quiet">${note}</p>`}

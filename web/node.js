@@ -261,13 +261,14 @@ async function checkAccess() {
   if (error?.status === 401 && secret === credential && account.get()) denyAccess(error);
 }
 
-async function request(secret, method, path, body, signal) {
-  const headers = {};
+async function request(secret, method, path, body, signal, extraHeaders) {
+  const headers = { ...extraHeaders };
   if (secret) headers.authorization = `Bearer ${secret}`;
   if (body !== undefined) headers["content-type"] = "application/json";
   let response;
   try {
-    response = await fetch(nodeUrl(path), { method, headers, signal, body: JSON.stringify(body) });
+    // A deletion must arrive even if the page is being closed.
+    response = await fetch(nodeUrl(path), { method, headers, signal, keepalive: method === "DELETE", body: JSON.stringify(body) });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new NodeError(0, { error: "The node is not responding." });
@@ -277,12 +278,12 @@ async function request(secret, method, path, body, signal) {
 }
 
 /** Sends a request in the background: unlike `sendInteractive`, it never asks for the token. */
-export async function send(method, path, body, signal) {
+export async function send(method, path, body, signal, headers) {
   const secret = credential;
   try {
-    return await request(secret, method, path, body, signal);
+    return await request(secret, method, path, body, signal, headers);
   } catch (error) {
-    if (error.status === 401 && secret !== credential) return send(method, path, body, signal);
+    if (error.status === 401 && secret !== credential) return send(method, path, body, signal, headers);
     // Not awaited, because the check waits for a rotation, which may be this request.
     if (error.status === 401 && account.get()) checkAccess();
     throw error;
@@ -290,10 +291,10 @@ export async function send(method, path, body, signal) {
 }
 
 /** Sends a user-initiated request. If it needs a sign-in, asks for one and retries. */
-export async function sendInteractive(method, path, body, signal) {
+export async function sendInteractive(method, path, body, signal, headers) {
   for (;;) {
     try {
-      return await send(method, path, body, signal);
+      return await send(method, path, body, signal, headers);
     } catch (error) {
       const needsToken = error.status === 401 && !isApiKey(credential);
       if (!needsToken || !(await promptSignIn("Sign in to continue", credential && error))) throw error;
@@ -301,13 +302,18 @@ export async function sendInteractive(method, path, body, signal) {
   }
 }
 
+/** Silence after which a stream counts as broken. The node sends at least a comment each second. */
+const SILENCE_MAX_MS = 20_000;
+
 /** Yields the JSON of each server-sent event of a response, up to `[DONE]`. `onComment` gets each comment that has a text. */
 export async function* readSseEvents(response, onComment) {
   // Not every browser can iterate over a stream with `for await`.
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
-    const { value, done } = await reader.read();
+    // A phone that wakes up may never learn that its connection is gone.
+    const timer = setTimeout(() => reader.cancel(), SILENCE_MAX_MS);
+    const { value, done } = await reader.read().finally(() => clearTimeout(timer));
     if (done) return;
     const lines = (rest + value).split("\n");
     rest = lines.pop();

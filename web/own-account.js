@@ -25,7 +25,7 @@ export function OwnAccount() {
     ${!account.get().isSignedIn && html`<p><strong>You are not signed in, and everybody on this network shares this account.</strong></p>`}
     <p>Other accounts cannot read your data. <strong>The owner of this node can read all of it:</strong></p>
     <ul class="statement">
-      <li>The answers that you get. They stay in the envelope log, also after you delete a conversation.</li>
+      <li>The answers that you get. They stay in the node's log of proofs, also after you delete a conversation.</li>
       <li>Your usage by day, model and key, and your preferences.</li>
       <li>Your saved conversations, with your questions, and your documents: by exporting your account, or by adding a key to it.</li>
       <li>The files on the node's machine and its backups, in which your data is not encrypted. The files include a cache of your recent prompts.</li>

@@ -1,6 +1,6 @@
 // Envelope dialog: validity, gate verdicts and download.
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
-import { sendInteractive, createStore } from "./node.js";
+import { account, sendInteractive, createStore } from "./node.js";
 import { StatusDot, DefinitionList, ErrorMessage, download } from "./words.js";
 
 /** Verifies an envelope on the node, and checks that its payload matches `text`, if given. */
@@ -60,7 +60,7 @@ function Proof({ envelope, text }) {
       ["Served as", envelope.payload?.served_model],
       ["Text", envelope.payload?.text],
     ]} />
-    ${gates.length > 0 && html`<table>${gates.map(([content, receipt]) => html`<${Receipt} content=${content} receipt=${receipt} />`)}</table>`}
+    ${gates.length > 0 && account.get()?.isOwner && html`<table>${gates.map(([content, receipt]) => html`<${Receipt} content=${content} receipt=${receipt} />`)}</table>`}
     <p class="quiet">A proof does not show that the answer is true. Anybody can check the saved file, without this node: <a href="verify" target="_blank">in a browser</a>, or with <code>bizra envelope verify FILE</code></p>`;
 }
 

@@ -3,7 +3,7 @@ import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./p
 import { Composer } from "./composer.js";
 import { ActionButton } from "./controls.js";
 import { branch, changeSettings, exportChat, hasFailedToSave, isSettled, openChat, remove, save, saveAsNew } from "./conversation.js";
-import { sendMessage } from "./generation.js";
+import { resumeAnswer, sendMessage } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Message } from "./message.js";
 import { account, usePolling } from "./node.js";
@@ -86,10 +86,13 @@ function Conversation({ chat, models, openList }) {
     const isGone = models && settings.model !== "auto" && !models.some(({ name }) => name === settings.model);
     if (isGone && !hasMessages && !isLoading) changeSettings(chat, { model: "auto" });
   }, [Boolean(models)]);
+  useEffect(() => {
+    resumeAnswer(chat);
+  }, [isLoading]);
   const payload = messages[shown.findLast((at) => messages[at].proof)]?.proof.envelope.payload;
   return html`<div class="conversation" data-saved=${isSettled(chat)}>
     <div class="chat-bar">
-      <${IconButton} icon="menu" label="Show conversations" onClick=${openList} />
+      <${IconButton} icon="chats" label="Show conversations" onClick=${openList} />
       <span dir="auto">${title}</span>
       <${IconButton} icon="plus" label="New chat" onClick=${() => location.assign("#talk/new")} />
     </div>

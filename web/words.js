@@ -1,6 +1,9 @@
 // Formatting helpers and components shared by the views.
 import { html } from "./preact.js";
 
+/** Formats a count with its noun: `2 chunks`. */
+export const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+
 /** Formats a byte count: `98 MB`. */
 export function formatBytes(bytes) {
   const [unit, name] = bytes >= 1e9 ? [1e9, "GB"] : [1e6, "MB"];
@@ -30,6 +33,9 @@ export const StatusDot = ({ state }) => html`<span class="dot ${state}" aria-hid
 
 /** Error message, rendered only if there is an error. */
 export const ErrorMessage = ({ error }) => error && html`<p class="problem" role="alert">${error.message}</p>`;
+
+/** Sentences on what may be missing from the text of the file `name`. */
+export const Warnings = ({ name, warnings }) => warnings?.length > 0 && html`<p class="warning">${name && html`<bdi>${name}</bdi>: `}${warnings.join(" ")}</p>`;
 
 /** Definition list of name and value pairs. Pairs without a value are omitted. */
 export const DefinitionList = ({ of }) => html`<dl class="facts">

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bizra_domain::federation::{
     PatternProposal, ProposalDraft, ProposalId, ProposalOutcome, RecordedProposal,
 };
+use bizra_domain::pattern::document::{DocumentId, DocumentSelection};
 use bizra_domain::pattern::{
     BATCH_MAX, Pattern, PatternConsensusAcceptance, PatternError, PatternId, PatternWithContent,
 };
@@ -67,12 +68,14 @@ impl Actor for PatternMemoryActor {
     type Msg = PatternMemoryMsg;
     /// Maximum number of queued messages. Large enough for every concurrent HTTP request to queue one search.
     const MAILBOX_CAPACITY: usize = 256;
-    /// Background maintenance task, aborted when the actor stops or restarts.
-    type State = AbortOnDropHandle<()>;
+    /// Background tasks for maintenance and reindexing, aborted when the actor stops or restarts.
+    type State = [AbortOnDropHandle<()>; 2];
 
     async fn start(&self) -> Result<Self::State, ActorError> {
         self.service.reload_from_store().await?;
-        Ok(AbortOnDropHandle::new(bizra_os::task::spawn(self.clone().maintenance_loop())))
+        let maintenance = bizra_os::task::spawn(self.clone().maintenance_loop());
+        let reindexing = bizra_os::task::spawn(Arc::clone(&self.service).reindex_loop());
+        Ok([maintenance, reindexing].map(AbortOnDropHandle::new))
     }
 
     async fn handle(
@@ -148,15 +151,22 @@ impl Actor for PatternMemoryActor {
                 context.spawn_reply(reply, async move { service.list_documents(account).await })
             }
             PatternMemoryMsg::ReadDocument { account, name, reply } => context
-                .spawn_reply(reply, async move { service.read_document(account, name).await }),
-            PatternMemoryMsg::ForgetAllDocuments { account, reply } => {
+                .spawn_reply(reply, async move {
+                    service.read_document(DocumentId { account, name }).await
+                }),
+            PatternMemoryMsg::ForgetDocuments { selection, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(service.delete_documents(account, None).await.map(drop))
+                    reply.send(service.delete_documents(selection).await.map(drop))
                 })
             }
             PatternMemoryMsg::ForgetDocument { account, name, reply } => context
                 .spawn_uncancellable(async move {
-                    reply.send(service.delete_documents(account, Some(name)).await)
+                    let selection = DocumentSelection::One(DocumentId { account, name });
+                    reply.send(service.delete_documents(selection).await)
+                }),
+            PatternMemoryMsg::ChangeShare { folder, reader, change, reply } => context
+                .spawn_uncancellable(async move {
+                    reply.send(service.change_share(folder, reader, change).await)
                 }),
             PatternMemoryMsg::SearchSources { account, text, limit, reply } => {
                 context.spawn_reply(reply, async move {

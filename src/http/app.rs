@@ -18,7 +18,7 @@ use hyper::http::request::Parts;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::adapters::pdf::PdfReader;
+use crate::adapters::extract::FileReader;
 use crate::http::auth::{
     AccessClass, CallerNetworkLocation, TokenAuthPolicy, classify_caller_location, extract_api_key,
 };
@@ -31,6 +31,7 @@ use crate::http::metrics::MetricsScrapeCache;
 use crate::http::origin::OriginAllowlist;
 use crate::http::proxies::origin_address;
 use crate::http::rate_limit::{HttpRateLimiter, RequestRateLimits};
+use crate::http::resumable::ResumableStreams;
 use crate::http::server::{PeerAddr, ServerShutdownState};
 use crate::messages::addr::Deadline;
 use crate::messages::handles::ActorHandles;
@@ -50,7 +51,8 @@ struct AppStateInner {
     openapi_document: CachedOpenApiJson,
     health_cache: HealthCache,
     metrics_cache: MetricsScrapeCache,
-    pdf_reader: PdfReader,
+    file_reader: FileReader,
+    resumable_streams: ResumableStreams,
     body_memory_limiter: Arc<BodyMemoryLimiter>,
 }
 
@@ -94,7 +96,8 @@ impl AppState {
             openapi_document: CachedOpenApiJson::default(),
             health_cache: HealthCache::default(),
             metrics_cache: MetricsScrapeCache::default(),
-            pdf_reader: PdfReader::default(),
+            file_reader: FileReader::default(),
+            resumable_streams: ResumableStreams::default(),
         }))
     }
 
@@ -117,9 +120,14 @@ impl AppState {
         Ok(models)
     }
 
-    /// Returns the PDF reader that all requests share.
-    pub(super) fn pdf_reader(&self) -> &PdfReader {
-        &self.0.pdf_reader
+    /// Returns the file reader that all requests share.
+    pub(super) fn file_reader(&self) -> &FileReader {
+        &self.0.file_reader
+    }
+
+    /// Returns the responses that go on without their clients.
+    pub(super) fn resumable_streams(&self) -> &ResumableStreams {
+        &self.0.resumable_streams
     }
 
     /// Resolves a request's credentials to a client. In this order, it is the holder of an API key, the owner (identified

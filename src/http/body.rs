@@ -29,7 +29,7 @@ pub(super) use crate::http::body::strict::field_names;
 use crate::http::error::ApiError;
 use crate::http::error_format::ErrorFormat;
 use crate::http::limits::HttpLimits;
-use crate::http::memory::DOCUMENTS_PATH;
+use crate::http::memory::{DOCUMENTS_PATH, EXTRACT_PATH};
 
 /// Size in bytes above which a JSON body is parsed on a blocking thread and checked against the limit on the number of
 /// JSON values.
@@ -164,7 +164,7 @@ pub(super) async fn buffer_json_body(
     let path = request.uri().path();
     let has_prompt = error_format != ErrorFormat::Native
         || path.ends_with("/bundle")
-        || path == DOCUMENTS_PATH
+        || [DOCUMENTS_PATH, EXTRACT_PATH].contains(&path)
         || path.starts_with("/api/v1/conversations/");
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;

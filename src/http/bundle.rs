@@ -66,7 +66,7 @@ pub(super) async fn export_bundle(
             invalid_field("request", "cannot include the request, because the salt of the prompt hash is missing: the answer was erased, or is from an earlier version")
         })?;
         let questions =
-            reconstruct_model_inputs(&request, &response, app.pdf_reader(), client).await;
+            reconstruct_model_inputs(&request, &response, app.file_reader(), client).await;
         let questions = questions.map_err(|error| error.with_details("$.request"))?;
         let question = questions
             .into_iter()

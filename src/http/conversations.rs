@@ -7,6 +7,7 @@ use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::conversations::{ConversationList, ConversationSummary, SavedConversation};
 use bizra_domain::conversation::ConversationError;
+use bizra_domain::pattern::document::{ATTACHMENT_FOLDER, DocumentId, DocumentSelection};
 use hyper::StatusCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -134,7 +135,7 @@ async fn save_conversation(
     Ok(Json(app.handles.store.save_conversation(deadline, owners, id, conversation).await??))
 }
 
-/// Deletes a saved conversation.
+/// Deletes a saved conversation, and the documents in its folder `.chats/{id}`.
 ///
 /// The envelopes of its answers stay in the node's log until the owner erases them.
 #[utoipa::path(
@@ -154,6 +155,13 @@ async fn delete_conversation(
     // First, so that a failure can be retried. The cache knows conversations only by their tokens.
     let cached = ConversationsToErase::Account(app.handles.accounts.cache_salt(client));
     erase_prompt_cache(&app, deadline, cached).await?;
+    for account in owners.iter().cloned() {
+        let attachments = DocumentId { account, name: format!("{ATTACHMENT_FOLDER}/{id}") };
+        app.handles
+            .pattern_memory
+            .forget_documents(deadline, DocumentSelection::Folder(attachments))
+            .await??;
+    }
     Ok(Json(app.handles.store.delete_conversation(deadline, owners, id).await??))
 }
 

@@ -7,12 +7,13 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_domain::rate::ClientIdentity;
+use bizra_extract::{ExtractError, is_pdf};
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_protocol::request::embedded_file_base64;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::adapters::pdf::{NO_TEXT_LAYER, PdfExtractionResult, PdfReader};
+use crate::adapters::extract::{FileError, FileReader, PromptFileText};
 use crate::http::generation::GenerationRequestContext;
 
 /// Maximum number of distinct files read per request: half the capacity of the PDF cache.
@@ -24,7 +25,7 @@ pub(super) const EXTRACT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Text extracted from the PDFs attached to a request, keyed by the digest of each file's base64 data. Extraction runs
 /// first, so that parsing the request needs no I/O.
 #[derive(Debug, Default)]
-pub(super) struct ExtractedPdfTexts(HashMap<Digest, PdfExtractionResult>);
+pub(super) struct ExtractedPdfTexts(HashMap<Digest, PromptFileText>);
 
 impl ExtractedPdfTexts {
     /// Extracts the text of the documents attached to a request body, in any supported API format, starting with the
@@ -33,14 +34,14 @@ impl ExtractedPdfTexts {
         body: &Value,
         GenerationRequestContext { app, client, .. }: &GenerationRequestContext,
     ) -> Self {
-        Self::extract_from_body(body, app.pdf_reader(), *client).await
+        Self::extract_from_body(body, app.file_reader(), *client).await
     }
 
     /// Extracts the text of the PDFs attached to a request body. Unlike [`Self::extract_from_request`], needs no
     /// generation context, so it also works on a past request that is only being parsed again.
     pub(super) async fn extract_from_body(
         body: &Value,
-        reader: &PdfReader,
+        reader: &FileReader,
         client: ClientIdentity,
     ) -> Self {
         let deadline = Instant::now() + EXTRACT_TIMEOUT;
@@ -62,44 +63,41 @@ impl ExtractedPdfTexts {
 
     /// Returns the text of each file that could be read, under its digest. A scanned PDF is an image, and has none.
     pub(super) fn into_readable_texts(self) -> Vec<(Digest, Arc<str>)> {
-        let readable = |(digest, text): (Digest, PdfExtractionResult)| match text {
-            Err(NO_TEXT_LAYER) => Some((digest, Arc::default())),
+        let readable = |(digest, text): (Digest, PromptFileText)| match text {
+            Err(FileError::Content(ExtractError::NoTextLayer)) => Some((digest, Arc::default())),
             text => Some((digest, text.ok()?)),
         };
         self.0.into_iter().filter_map(readable).collect()
     }
 
     /// Returns the extracted text of the file in a content part.
-    pub(super) fn text_for_content_part(&self, part: &Value) -> PdfExtractionResult {
-        let encoded = embedded_file_base64(part)
-            .ok_or("file URLs and ids are not supported; send the bytes in base64")?;
+    pub(super) fn text_for_content_part(&self, part: &Value) -> PromptFileText {
+        let encoded = embedded_file_base64(part).ok_or(FileError::Request(
+            "file URLs and ids are not supported; send the bytes in base64",
+        ))?;
         let text = self.0.get(&domain_separated_digest(encoded.as_bytes()));
-        text.cloned().unwrap_or(Err("the request has too many files"))
+        text.cloned().unwrap_or(Err(FileError::Request("the request has too many files")))
     }
 }
 
 /// Returns the text of a PDF or a UTF-8 file that is given in base64.
 async fn extract_text_from_base64_file(
     encoded: &str,
-    reader: &PdfReader,
+    reader: &FileReader,
     client: ClientIdentity,
     deadline: Instant,
-) -> PdfExtractionResult {
+) -> PromptFileText {
     let file = decode_base64_file(encoded)?;
-    match as_pdf(&file) {
-        Some(pdf) => reader.extract_text(pdf, client, deadline).await,
-        None => String::from_utf8(file)
-            .map(Into::into)
-            .map_err(|_| "unsupported file type; only PDFs and UTF-8 text are supported"),
+    if is_pdf(&file) {
+        return reader.pdf_prompt_text(&file, client, deadline).await;
     }
+    let unsupported = "unsupported file type; only PDFs and UTF-8 text are supported";
+    String::from_utf8(file).map(Into::into).map_err(|_| FileError::Request(unsupported))
 }
 
 /// Decodes a file that is given in base64.
-pub(super) fn decode_base64_file(encoded: &str) -> Result<Vec<u8>, &'static str> {
-    STANDARD.decode(encoded.trim()).map_err(|_| "the file data is not valid base64")
-}
-
-/// Returns `file` from its header on, if it is a PDF.
-pub(super) fn as_pdf(file: &[u8]) -> Option<&[u8]> {
-    Some(file.trim_ascii_start()).filter(|it| it.starts_with(b"%PDF"))
+pub(super) fn decode_base64_file(encoded: &str) -> Result<Vec<u8>, FileError> {
+    STANDARD
+        .decode(encoded.trim())
+        .map_err(|_| FileError::Request("the file data is not valid base64"))
 }

@@ -13,6 +13,7 @@ use bizra_api::envelope::{
 };
 use bizra_api::schema::{EnvelopeIdText, TimeText, UnverifiedEnvelopeJson};
 use bizra_domain::ledger::{Account, ledger_account_name};
+use bizra_domain::pattern::document::DocumentSelection;
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::attestation::InTotoStatement;
@@ -427,6 +428,7 @@ pub(super) async fn erase_envelopes(
             ));
         }
     };
+    app.resumable_streams().forget_ended(&erasure);
     let response = if let Some(cluster) = &app.handles.cluster {
         cluster.erase(deadline, erasure).await??
     } else {
@@ -477,6 +479,9 @@ pub(super) async fn erase_from_store(
 ) -> Result<EraseEnvelopesResponse, ApiError> {
     if may_be_in_evidence {
         app.handles.gossip.forget_evidence(deadline).await??;
+    }
+    if let Some(attachments) = DocumentSelection::attachments_of(&erasure) {
+        app.handles.pattern_memory.forget_documents(deadline, attachments).await??;
     }
     let erased = app.handles.envelope.erase(deadline, erasure).await??;
     Ok(EraseEnvelopesResponse { erased, pending_replicas: Vec::new() })

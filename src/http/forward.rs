@@ -249,9 +249,10 @@ pub(super) fn read_outline(
         if messages.iter().all(|it| it.text().trim().is_empty()) {
             messages.push(ChatMessage::user("[No text.]"));
         }
-        let (memory, tier) = extensions.map(|it| (it.memory, it.tier)).unwrap_or_default();
+        let BizraRequestExtensions { memory, documents, tier, .. } = extensions.unwrap_or_default();
         let raw = RawInferenceRequest {
             memory,
+            documents: documents.unwrap_or_default(),
             tier,
             max_tokens,
             seed: request.field("seed").as_i64(),

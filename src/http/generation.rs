@@ -34,7 +34,7 @@ use crate::messages::inference_router::{AdmittedChoice, SignedAnswer};
 
 /// Response header with the id of the answer's signed envelope. Sent as a header too, because some client libraries
 /// drop unknown body fields, and headers are available before a stream ends.
-const X_BIZRA_ENVELOPE: HeaderName = HeaderName::from_static("x-bizra-envelope");
+pub(super) const X_BIZRA_ENVELOPE: HeaderName = HeaderName::from_static("x-bizra-envelope");
 
 /// Request headers that carry a conversation id: Claude Code's, Codex's (two spellings), and a generic one.
 const SESSION_HEADERS: [&str; 4] =
@@ -162,6 +162,8 @@ pub(super) struct ValidatedGenerationRequest {
     /// The options around the request, whose `raw` is empty.
     options: ParsedGenerationRequest,
     wants_memory: Option<bool>,
+    /// Names of the documents to answer from.
+    documents: Vec<String>,
     /// Whether the request names tools that the node runs.
     runs_tools: bool,
 }
@@ -279,11 +281,12 @@ impl GenerationRequestContext {
         &self,
         request: &mut InferenceRequest,
         wants_memory: Option<bool>,
+        documents: Vec<String>,
         preference_subject: Option<(&'static str, String)>,
     ) -> Result<AppliedRequestChanges, ApiError> {
         let Self { app, client, deadline, .. } = self;
         let is_chat = request.kind() == InferenceRequestKind::Chat;
-        if wants_memory == Some(true) && !is_chat {
+        if (wants_memory == Some(true) || !documents.is_empty()) && !is_chat {
             let error = "document retrieval (`bizra.memory`) is only supported in chat requests";
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", "bizra.memory", error));
         }
@@ -314,11 +317,16 @@ impl GenerationRequestContext {
             request.task_mut().set_system(system);
             request_changes.preferences = Some(applied);
         }
-        if uses_memory {
-            request_changes.memory = Some(
-                Box::pin(memory::add_retrieved_passages_to_chat(app, *deadline, *client, request))
-                    .await?,
+        if uses_memory || !documents.is_empty() {
+            let retrieval = memory::add_retrieved_passages_to_chat(
+                app,
+                *deadline,
+                *client,
+                request,
+                uses_memory,
+                documents,
             );
+            request_changes.memory = Some(Box::pin(retrieval).await?);
         }
         Ok(request_changes)
     }
@@ -351,9 +359,15 @@ impl GenerationRequestContext {
         }
         let runs_tools =
             tool_loop::expand_server_side_tools(self, &mut raw, parsed.choice_count).await?;
-        let wants_memory = raw.memory;
+        let (wants_memory, documents) = (raw.memory, std::mem::take(&mut raw.documents));
         let request = Box::new(raw.validate(&self.app.limits.get().prompts)?);
-        Ok(ValidatedGenerationRequest { request, options: parsed, wants_memory, runs_tools })
+        Ok(ValidatedGenerationRequest {
+            request,
+            options: parsed,
+            wants_memory,
+            documents,
+            runs_tools,
+        })
     }
 
     /// Like [`Self::generate_response`], for a validated request.
@@ -362,8 +376,13 @@ impl GenerationRequestContext {
         validated: ValidatedGenerationRequest,
         mut encoder: Box<dyn ResponseEncoder>,
     ) -> Result<Response, ApiError> {
-        let ValidatedGenerationRequest { mut request, options, wants_memory, runs_tools } =
-            validated;
+        let ValidatedGenerationRequest {
+            mut request,
+            options,
+            wants_memory,
+            documents,
+            runs_tools,
+        } = validated;
         let ParsedGenerationRequest {
             is_stream,
             choice_count,
@@ -378,7 +397,7 @@ impl GenerationRequestContext {
         request.client_program = self.client_program.take();
         let request_changes = AppliedRequestChanges {
             substitutions,
-            ..self.augment_prompt(&mut request, wants_memory, preference_subject).await?
+            ..self.augment_prompt(&mut request, wants_memory, documents, preference_subject).await?
         };
         if runs_tools {
             return Box::pin(tool_loop::run_tool_call_loop(

@@ -311,7 +311,7 @@ impl<'r> ChatHistoryBuilder<'r> {
                         let text = self
                             .documents
                             .text_for_content_part(&part)
-                            .map_err(|reason| invalid_field(json_path, reason))?;
+                            .map_err(|error| invalid_field(json_path, error.to_string()))?;
                         self.enforce_attachment_size_limit(text.len(), json_path)?;
                         self.substitutions.record_substitution(
                             &kind,

@@ -1,7 +1,6 @@
 //! Endpoints for private documents, and the step that adds them to a chat as sources.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -10,19 +9,23 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use bizra_api::memory::{
-    AddDocumentRequest, DeleteDocumentResponse, DocumentListResponse, DocumentProgressEvent,
-    DocumentResponse, MemoryPassage, MemorySearchRequest, MemorySearchResponse,
+    AddDocumentRequest, ChangeShareRequest, DeleteDocumentResponse, DocumentListResponse,
+    DocumentProgressEvent, DocumentResponse, ExtractTextRequest, ExtractTextResponse,
+    MemoryPassage, MemorySearchRequest, MemorySearchResponse, ShareAction, ShareResponse,
 };
-use bizra_documents::encoding::decode_text;
 use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::estimate::estimate_text_tokens;
 use bizra_domain::inference::route::find_model;
-use bizra_domain::ledger::{ApiKeyDenial, account_from_client_storage_id};
+use bizra_domain::ledger::{
+    ApiKeyDenial, ApiKeyManagementError, OWNER_ACCOUNT, account_from_client_storage_id,
+};
 use bizra_domain::pattern::document::{DocumentId, MemoryAccessScope};
 use bizra_domain::pattern::sources::{
     RetrievalQuery, RetrievedPromptContext, SOURCES_PER_TURN, insert_retrieved_passages,
 };
 use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternError, RECALL_MAX};
 use bizra_domain::rate::ClientIdentity;
+use bizra_extract::{ExtractedText, Format};
 use bizra_os::clock;
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
@@ -31,10 +34,10 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use utoipa_axum::routes;
 
-use crate::adapters::pdf::TRUNCATION_NOTE;
+use crate::adapters::extract::FileError;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, read_json_body_with_limit};
-use crate::http::documents::{EXTRACT_TIMEOUT, as_pdf, decode_base64_file};
+use crate::http::documents::{EXTRACT_TIMEOUT, decode_base64_file};
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::sse_event;
 use crate::http::openapi::events;
@@ -42,10 +45,17 @@ use crate::http::request_id::RequestId;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::stream::X_ACCEL_BUFFERING;
 use crate::messages::addr::Deadline;
-use crate::messages::pattern_memory::DocumentProgress;
+use crate::messages::ledger::UsageLedgerError;
+use crate::messages::pattern_memory::{DocumentProgress, PatternMemoryError, ShareChange};
 
 /// URL path of the document upload endpoint. It has the same raised body size limit as the chat endpoints.
 pub(super) const DOCUMENTS_PATH: &str = "/api/v1/memory/documents";
+
+/// URL path of the endpoint that extracts text, with the same limit.
+pub(super) const EXTRACT_PATH: &str = "/api/v1/memory/extract";
+
+/// Maximum number of documents that a chat request names.
+const NAMED_DOCUMENTS_MAX: usize = 64;
 
 /// Interval between the progress events of an upload, which also keep its connection open.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,9 +74,12 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             class,
             rate,
             RouteTimeoutKind::Act,
-            [routes!(delete_document), routes!(search_memory)],
+            [routes!(delete_document), routes!(search_memory), routes!(change_share)],
         )
         .allow_api_keys(),
+        route_group(class, rate, RouteTimeoutKind::Generate, [routes!(extract_text)])
+            .allow_api_keys()
+            .allow_guests(),
     ]
 }
 
@@ -123,12 +136,16 @@ async fn list_documents(
         chunks_max: listing.chunks_max,
         embedding_model: listing.embedding_model,
         rerank_model: listing.rerank_model,
+        reindexing: listing
+            .reindexing
+            .map(|it| DocumentProgressEvent { embedded: it.embedded, chunks: it.chunks }),
+        shares: listing.shares.into_iter().map(Into::into).collect(),
     }))
 }
 
-/// Adds a document that only the caller can read: text, Markdown, CSV or PDF.
+/// Adds a document that only the caller can read: PDF, DOCX, HTML, CSV, Markdown or other text.
 ///
-/// The text is split into chunks and embedded by a model on this machine. A document of the same name is replaced
+/// The text is split into chunks and embedded by a model on this machine, if one is installed. A document of the same name is replaced
 /// atomically. Nothing is stored if the client disconnects while the text is being embedded.
 ///
 /// With `"stream": true` the response is a stream of server-sent events: `progress`, then `done` with the document or
@@ -142,8 +159,7 @@ async fn list_documents(
             (DocumentResponse = "application/json"),
             ("text/event-stream", extensions(("x-itemSchema" = json!(events::document_event_schema())))),
         )),
-        (status = 409, description = "No embedding model is installed (`NO_EMBEDDING_MODEL`), or the account's quota is \
-                                      used up (`DOCUMENTS_FULL`)."),
+        (status = 409, description = "The account's quota is used up (`DOCUMENTS_FULL`)."),
         (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
     ),
 )]
@@ -162,10 +178,20 @@ async fn add_document(
     let readiness = app.readiness.clone();
     let upload = Box::pin(async move {
         let store = async {
-            let (text, guessed_encoding) = document_text(&app, client, text, data).await?;
-            let summary =
-                app.handles.pattern_memory.add_document(deadline, document, text, sender).await??;
-            Ok::<_, ApiError>(DocumentResponse { guessed_encoding, ..summary.into() })
+            let ExtractedText { text, warnings, .. } = match (text, data) {
+                (Some(text), None) => ExtractedText { text, ..ExtractedText::default() },
+                (None, Some(data)) => read_file(&app, client, &name, data).await?,
+                _ => {
+                    let error = "a document needs exactly one of the fields `text` (plain text) and `data` (a base64 file)";
+                    return Err(bad_request_at_json_path("INVALID_DOCUMENT", "data", error));
+                }
+            };
+            let summary = app
+                .handles
+                .pattern_memory
+                .add_document(deadline, document, text.into(), sender)
+                .await??;
+            Ok::<_, ApiError>(DocumentResponse { warnings, ..summary.into() })
         };
         // Otherwise the document could be written after its account has been removed.
         app.handles.accounts.run_until_revoked(client, store).await
@@ -210,42 +236,105 @@ async fn add_document(
     Ok((headers, Body::from_stream(events)).into_response())
 }
 
-/// Returns the text of an uploaded document, given either as plain text or as a base64-encoded file, and its
-/// encoding if that was guessed.
-async fn document_text(
+/// Returns the whole text of the file `name`, which is given in base64.
+async fn read_file(
     app: &AppState,
     client: ClientIdentity,
-    text: Option<String>,
-    file_base64: Option<String>,
-) -> Result<(Arc<str>, Option<String>), ApiError> {
-    let mut guessed_encoding = None;
-    let text = match (text, file_base64) {
-        (Some(text), None) => Ok(text.into()),
-        (None, Some(file_base64)) => match decode_base64_file(&file_base64) {
-            Ok(ref file) if let Some(pdf) = as_pdf(file) => {
-                app.pdf_reader()
-                    .extract_text(pdf, client, Deadline::after(EXTRACT_TIMEOUT).instant())
-                    .await
+    name: &str,
+    data: String,
+) -> Result<ExtractedText, ApiError> {
+    let read = async {
+        let file = decode_base64_file(&data)?;
+        let deadline = Deadline::after(EXTRACT_TIMEOUT).instant();
+        match app
+            .file_reader()
+            .extract_text(Format::detect(name, &file), &file, client, deadline)
+            .await?
+        {
+            text if text.is_truncated => {
+                Err(FileError::Request("the file has more than 4 MiB of text; split it"))
             }
-            Ok(file) => {
-                let decoded = bizra_os::task::spawn_blocking(move || decode_text(&file)).await;
-                let text = decoded.ok().flatten().map(|(text, guess)| {
-                    guessed_encoding = guess.map(str::to_owned);
-                    text.into()
-                });
-                text.ok_or("unsupported file type; only PDFs and text files are supported")
-            }
-            Err(reason) => Err(reason),
-        },
-        _ => Err(
-            "a document needs exactly one of the fields `text` (plain text) and `data` (a base64 file)",
-        ),
+            text => Ok(text),
+        }
     };
-    let full_text = text.and_then(|text: Arc<str>| match text.ends_with(TRUNCATION_NOTE) {
-        true => Err("the PDF has more than 1 MiB of text; split it"),
-        false => Ok((text, guessed_encoding)),
-    });
-    full_text.map_err(|reason| bad_request_at_json_path("INVALID_DOCUMENT", "data", reason))
+    read.await.map_err(|error| match error {
+        FileError::Unavailable(reason) => ApiError::unavailable("READER_UNAVAILABLE", reason),
+        error => bad_request_at_json_path("INVALID_DOCUMENT", "data", error.to_string()),
+    })
+}
+
+/// Returns the text of a file, and stores nothing.
+///
+/// The web UI uses it for the files that are attached to a chat.
+#[utoipa::path(
+    post,
+    path = EXTRACT_PATH,
+    request_body = ExtractTextRequest,
+    responses((status = 200, body = ExtractTextResponse)),
+)]
+async fn extract_text(
+    State(app): State<AppState>,
+    IdentifiedClient(client): IdentifiedClient,
+    request: Request,
+) -> Result<Json<ExtractTextResponse>, ApiError> {
+    let limits = app.limits.get();
+    let ExtractTextRequest { name, data } =
+        read_json_body_with_limit(request, limits.prompt_bytes_max, &limits).await?;
+    app.handles.accounts.lock_key_registry().check_limits_for_zero_token_request(
+        client,
+        true,
+        clock::now_ms(),
+    )?;
+    let ExtractedText { text, warnings, .. } = read_file(&app, client, &name, data).await?;
+    Ok(Json(ExtractTextResponse { tokens: estimate_text_tokens(&text), text, warnings }))
+}
+
+/// Shares a folder of documents with another account, accepts such a share, or ends it.
+///
+/// Once the other account accepts, its searches and chats cover the folder. It cannot change or delete anything there. The
+/// caller must be the node's owner, or have a key that has no limits of its own.
+#[utoipa::path(
+    post,
+    path = "/api/v1/memory/shares",
+    request_body = ChangeShareRequest,
+    responses(
+        (status = 200, body = ShareResponse),
+        (status = 404, description = "The account (`KEY_UNKNOWN`), the folder (`DOCUMENT_UNKNOWN`) or the share (`SHARE_UNKNOWN`) was not found."),
+        (status = 409, description = "The account gives 256 shares already (`SHARES_FULL`)."),
+    ),
+)]
+async fn change_share(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    JsonBody(ChangeShareRequest { action, folder, account }): JsonBody<ChangeShareRequest>,
+) -> Result<Json<ShareResponse>, ApiError> {
+    let own = memory_scope(&app, client)?.id;
+    let other = {
+        let registry = app.handles.accounts.lock_key_registry();
+        // A share would outlive the expiry and the limits of such a key.
+        if registry.key_for_client(client).is_some_and(|(_, key)| !key.may_manage_account()) {
+            return Err(UsageLedgerError::Key(ApiKeyManagementError::Forbidden).into());
+        }
+        let person = registry.account(&account).ok().filter(|it| it.limits.member.is_none());
+        person
+            .map(|it| it.storage_id())
+            .or_else(|| (account == OWNER_ACCOUNT).then(|| account.clone()))
+    };
+    let other = other.filter(|it| *it != own).ok_or_else(|| {
+        let error = format!("no other account is named {account:?}");
+        ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error)
+    })?;
+    let (owner, reader, change) = match action {
+        ShareAction::Share => (own, other, ShareChange::Offer),
+        ShareAction::Unshare => (own, other, ShareChange::End),
+        ShareAction::Accept => (other, own, ShareChange::Accept),
+        ShareAction::Decline => (other, own, ShareChange::End),
+    };
+    let folder = DocumentId { account: owner, name: folder.trim_end_matches('/').to_owned() };
+    Ok(Json(
+        app.handles.pattern_memory.change_share(deadline, folder, reader, change).await??.into(),
+    ))
 }
 
 /// Deletes one of the caller's documents.
@@ -263,26 +352,19 @@ async fn delete_document(
 ) -> Result<Json<DeleteDocumentResponse>, ApiError> {
     let Path(name) = name?;
     match app.handles.pattern_memory.forget_document(deadline, account.id, name.clone()).await?? {
-        0 => {
-            let error =
-                "you have no document of this name; to list them, run: bizra documents list";
-            Err(ApiError::new(StatusCode::NOT_FOUND, "DOCUMENT_UNKNOWN", error))
-        }
+        0 => Err(PatternMemoryError::UnknownDocument(name).into()),
         chunks => Ok(Json(DeleteDocumentResponse { name, chunks })),
     }
 }
 
 /// Returns the passages that retrieval-augmented chat would use for a query, without generating an answer.
 ///
-/// Covers the caller's documents and, unless the caller has an API key, the other texts (patterns) stored on the node.
+/// Covers the caller's documents, the shares that it has accepted and, unless the caller has an API key, the other texts (patterns) stored on the node.
 #[utoipa::path(
     post,
     path = "/api/v1/memory/search",
     request_body = MemorySearchRequest,
-    responses(
-        (status = 200, body = MemorySearchResponse),
-        (status = 409, description = "A document's embedding model was removed or replaced (`EMBEDDING_MODEL_CHANGED`)."),
-    ),
+    responses((status = 200, body = MemorySearchResponse)),
 )]
 async fn search_memory(
     State(app): State<AppState>,
@@ -303,7 +385,8 @@ async fn search_memory(
     Ok(Json(MemorySearchResponse { sources, rerank_model: result.rerank_model }))
 }
 
-/// Retrieves relevant passages from the client's documents and stored texts, and inserts them into the chat messages.
+/// Retrieves passages from `documents` and, if `searches_all`, from all that the client may read, and inserts them into the chat
+/// messages.
 ///
 /// Runs before routing, so that gates, redaction, token budgets and backend restrictions apply to the passages too.
 pub(super) async fn add_retrieved_passages_to_chat(
@@ -311,7 +394,13 @@ pub(super) async fn add_retrieved_passages_to_chat(
     deadline: Deadline,
     client: ClientIdentity,
     request: &mut InferenceRequest,
+    searches_all: bool,
+    documents: Vec<String>,
 ) -> Result<RetrievedPromptContext, ApiError> {
+    if documents.len() > NAMED_DOCUMENTS_MAX {
+        let error = format!("a request can name {NAMED_DOCUMENTS_MAX} documents");
+        return Err(bad_request_at_json_path("OUT_OF_RANGE", "bizra.documents", error));
+    }
     let (account, deadline) = (
         authorize_memory_request(app, client, false)?,
         deadline.capped_to_timeout(app.limits.get().act_timeout),
@@ -321,11 +410,12 @@ pub(super) async fn add_retrieved_passages_to_chat(
         Some(name) => find_model(&models, name),
         None => models.iter().filter(|it| !it.is_encoder()).min_by_key(|it| it.is_demo),
     };
-    let Some(query) =
+    let Some(mut query) =
         RetrievalQuery::new(request, &account, model.and_then(|it| it.context_length))
     else {
         return Ok(RetrievedPromptContext::default());
     };
+    (query.searches_all, query.documents) = (searches_all, documents);
     let context =
         app.handles.pattern_memory.choose_sources(deadline, account, Box::new(query)).await??;
     insert_retrieved_passages(request, &context.sources);

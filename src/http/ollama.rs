@@ -521,7 +521,8 @@ impl OllamaCommonRequestFields {
                 keep_alive: parse_keep_alive(&self.keep_alive)?,
                 context_tokens,
             },
-            memory: self.bizra.and_then(|bizra| bizra.memory),
+            memory: self.bizra.as_ref().and_then(|bizra| bizra.memory),
+            documents: self.bizra.and_then(|bizra| bizra.documents).unwrap_or_default(),
             ..raw
         };
         if let Some(tokens) = options.remove("num_predict") {

@@ -27,6 +27,7 @@ use crate::http::openai::prompt::{
 use crate::http::openai::tools::OpenAiToolOptions;
 use crate::http::openapi::events;
 use crate::http::parameters::RequestParameters;
+use crate::http::resumable::StreamName;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::tokenizer;
 
@@ -107,7 +108,15 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 )]
 pub(super) async fn chat(
     generation: GenerationRequestContext,
+    stream: StreamName,
     JsonObjectBody(body): JsonObjectBody,
+) -> Result<Response, ApiError> {
+    stream.respond(complete_chat(generation, body)).await
+}
+
+async fn complete_chat(
+    generation: GenerationRequestContext,
+    body: Value,
 ) -> Result<Response, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
     let parsed = parse_chat_request(&body, &documents);

@@ -18,7 +18,7 @@ use bizra_domain::envelope_search::{EnvelopeSearch, SearchScope};
 use bizra_domain::ledger::{
     Account, ApiKeyManagementError, KeyChange, KeyName, RETENTION_DAYS, ledger_account_name,
 };
-use bizra_domain::pattern::document::DocumentSummary;
+use bizra_domain::pattern::document::{DocumentSelection, DocumentSummary};
 use bizra_domain::personal_data::RemovedAccount;
 use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_domain::rate::ClientIdentity;
@@ -360,6 +360,7 @@ async fn erase_account_data(
     let handles = &app.handles;
     let account = removed.account.clone();
     wait_for_running_requests(&handles.accounts, &account).await;
+    app.resumable_streams().forget_ended(&EnvelopesToErase::Owner(account.clone()));
     let conversations = handles.store.account_conversations(deadline, account.clone()).await??;
     let mut had_data = !conversations.is_empty();
     if let Some(subject) = removed.preference_subject() {
@@ -375,7 +376,10 @@ async fn erase_account_data(
         erase_prompt_cache(app, deadline, cached).await?;
         // The pattern memory deletes the documents of earlier keys by itself.
         if let Some(storage_id) = removed.storage_id {
-            handles.pattern_memory.forget_all_documents(deadline, storage_id).await??;
+            handles
+                .pattern_memory
+                .forget_documents(deadline, DocumentSelection::Account(storage_id))
+                .await??;
         }
         let has_answered = handles.envelope.has_answered(deadline, account.clone()).await??;
         erase_from_store(app, deadline, EnvelopesToErase::Owner(account), has_answered).await?

@@ -15,7 +15,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::adapters::pdf::PdfReader;
+use crate::adapters::extract::FileReader;
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::{anthropic, forward, inference, infill, ollama, openai};
@@ -32,7 +32,7 @@ use crate::http::{anthropic, forward, inference, infill, ollama, openai};
 pub(super) async fn reconstruct_model_inputs(
     body: &Value,
     response: &Value,
-    reader: &PdfReader,
+    reader: &FileReader,
     client: ClientIdentity,
 ) -> Result<Vec<Question>, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_body(body, reader, client).await;
@@ -105,7 +105,7 @@ pub fn print_reconstructed_model_inputs() -> io::Result<()> {
     let questions = runtime.block_on(reconstruct_model_inputs(
         &body,
         &response,
-        &PdfReader::default(),
+        &FileReader::default(),
         ClientIdentity::Anonymous,
     ));
     let questions = questions

@@ -34,8 +34,8 @@ use crate::http::{
     actors, agents, anthropic, backends, body, bundle, chain, config, constitution, conversations,
     decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
     inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns,
-    personal_data, preferences, request_records, rerank, secrets, sign_in, status, tlog, token,
-    tokenizer, ui, ws,
+    personal_data, preferences, request_records, rerank, resumable, secrets, sign_in, status, tlog,
+    token, tokenizer, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -140,6 +140,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         secrets::routes(),
         request_records::routes(),
         conversations::routes(),
+        resumable::routes(),
         personal_data::routes(),
         agents::routes(),
         mcp::routes(),

@@ -38,6 +38,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
         "account.js"
         "actors.js"
         "app.js"
+        "attachments.js"
         "chat-settings.js"
         "chat.css"
         "composer.js"
@@ -54,6 +55,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
         "keys.js"
         "machines.js"
         "manage.css"
+        "manifest.json"
         "markdown-worker.js"
         "markdown.js"
         "memory.js"
@@ -64,6 +66,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
         "proof.js"
         "providers.js"
         "requests.js"
+        "sharing.js"
         "sidebar.js"
         "style.css"
         "talk.js"
@@ -85,7 +88,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
 /// script.
 const UI_CSP: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
-     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+     manifest-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
      trusted-types dompurify markdown-worker",
 );
 
@@ -128,7 +131,7 @@ pub(super) async fn serve_verify_page() -> Response {
     responses(
         (status = 200, content(
             (String = "text/javascript"), (String = "text/css"), (String = "image/svg+xml"),
-            (String = "text/plain"),
+            (String = "text/plain"), (String = "application/manifest+json"),
         )),
         (status = 404, description = "File not found."),
     ),
@@ -141,6 +144,7 @@ pub(super) async fn serve_asset(
     let (name, text) = asset.ok_or_else(|| ApiError::from_status(StatusCode::NOT_FOUND))?;
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
+        Some("json") => "application/manifest+json",
         Some("svg") => "image/svg+xml",
         Some("txt") => "text/plain; charset=utf-8",
         _ => "text/javascript; charset=utf-8",

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bizra_domain::federation::{ProposalError, RecordedProposal};
-use bizra_domain::pattern::document::{DocumentId, DocumentSummary, MemoryAccessScope};
+use bizra_domain::pattern::document::{
+    DocumentId, DocumentSelection, DocumentSummary, FolderShare, MemoryAccessScope, SHARES_MAX,
+};
 use bizra_domain::pattern::feedback::PatternFeedback;
 use bizra_domain::pattern::snapshot::{NearDuplicate, PatternMemoryStats, RecallQuery};
 use bizra_domain::pattern::sources::{RetrievalQuery, RetrievedPassage, RetrievedPromptContext};
@@ -53,8 +55,11 @@ requests! {
         list_documents => ListDocuments { account: String } -> Result<DocumentListing, PatternMemoryError>;
         /// Returns the text of a document: its chunks in order, separated by blank lines.
         read_document => ReadDocument { account: String, name: String } -> Result<Option<String>, PatternMemoryError>;
-        /// Deletes all documents of an account.
-        forget_all_documents => ForgetAllDocuments { account: String } -> Result<(), PatternMemoryError>;
+        /// Deletes the selected documents. With those of a whole account go the shares that it gives or gets.
+        forget_documents => ForgetDocuments { selection: DocumentSelection } -> Result<(), PatternMemoryError>;
+        /// Offers a folder to `reader`, records that `reader` accepts it, or ends that share. Returns the share, as it last was if it ended.
+        change_share => ChangeShare { folder: DocumentId, reader: String, change: ShareChange }
+            -> Result<FolderShare, PatternMemoryError>, once if *change == ShareChange::End;
         /// Deletes a document, and returns its number of chunks; 0 if there is no such document.
         forget_document => ForgetDocument { account: String, name: String } -> Result<usize, PatternMemoryError>, once;
         /// Returns up to `limit` patterns that an account may read, most relevant to `text` first.
@@ -67,7 +72,18 @@ requests! {
     }
 }
 
-/// Progress of embedding a document.
+/// A change to a share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShareChange {
+    /// The folder's owner offers it.
+    Offer,
+    /// The reader accepts it.
+    Accept,
+    /// Either ends it.
+    End,
+}
+
+/// Progress of embedding documents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DocumentProgress {
     /// Number of chunks that have been embedded.
@@ -87,6 +103,10 @@ pub struct DocumentListing {
     pub embedding_model: Option<String>,
     /// Model that reranks matches, if one is installed.
     pub rerank_model: Option<String>,
+    /// Progress of embedding the documents with `embedding_model`, unless all are.
+    pub reindexing: Option<DocumentProgress>,
+    /// Shares that the account gives or gets.
+    pub shares: Vec<FolderShare>,
 }
 
 /// Passages found by a similarity search over the documents and stored texts that an account may read.
@@ -147,11 +167,6 @@ pub enum PatternMemoryError {
     /// The text could not be embedded.
     #[error("failed to embed the text: {0}")]
     Embedding(String),
-    /// Documents need an embedding model, and none is installed.
-    #[error(
-        "documents need an embedding model on this machine; to install one, run: bizra models pull all-minilm"
-    )]
-    NoEmbeddingModel,
     /// An embedding or rerank model failed.
     #[error("the model {model} failed: {reason}")]
     Model {
@@ -160,17 +175,15 @@ pub enum PatternMemoryError {
         /// Error message of the model. May contain local file paths.
         reason: String,
     },
-    /// A document cannot be searched, because the model that embedded it is gone.
-    #[error(
-        "the document {document} was embedded with {model}, which has been removed or replaced; add the document again, \
-         delete it, or restore the model with: bizra models pull {model}"
-    )]
-    EmbeddingModelChanged {
-        /// Name of the document.
-        document: String,
-        /// Name of the model.
-        model: String,
-    },
+    /// The caller has no document or folder of this name.
+    #[error("you have no document or folder named {0:?}; to list them, run: bizra documents list")]
+    UnknownDocument(String),
+    /// There is no such share.
+    #[error("there is no such share; to list them, run: bizra documents list")]
+    UnknownShare,
+    /// The account gives too many shares.
+    #[error("an account can give {SHARES_MAX} shares; share a folder instead of its documents")]
+    SharesFull,
     /// The node's database, or an actor that the pattern memory depends on, failed.
     #[error("pattern memory is temporarily unavailable: {0}")]
     Unavailable(String),

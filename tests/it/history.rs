@@ -205,7 +205,7 @@ async fn a_pdf_becomes_its_text_and_a_damaged_one_a_note() {
         upstream_request["messages"][0]["content"]
             .as_str()
             .unwrap()
-            .starts_with("[document left out: the PDF is damaged"),
+            .starts_with("[document left out: the file is damaged"),
         "{upstream_request}"
     );
     assert_eq!(

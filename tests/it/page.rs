@@ -71,6 +71,20 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_chat_reads_files_and_keeps_its_answers_on_a_phone() {
+    let (python, _) = (python::interpreter(), tools::browser());
+    let (_model, url) = serve(&python, "scripted_model.py", &[]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    config.inference.openai = vec![ModelServerConfig {
+        name: "scripted".into(),
+        url: url.clone(),
+        ..ModelServerConfig::default()
+    }];
+    run("chat_files.py", config, &[&url]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_reverse_proxies_work() {
     let nginx = tools::path("replicas/bin/nginx");
     let (python, _) = (python::interpreter(), tools::browser());

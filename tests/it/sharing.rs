@@ -15,7 +15,7 @@ use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -30,6 +30,7 @@ mod data;
 mod matrix;
 mod memory;
 mod personal_data;
+mod resumable;
 mod search;
 
 const GENERATE: &str = "/inference/generate";
@@ -54,6 +55,8 @@ pub(crate) struct Upstream {
     model: &'static str,
     condition: watch::Sender<UpstreamCondition>,
     requests: Arc<Mutex<Vec<Value>>>,
+    /// Lets it answer the prompt "held".
+    release: Arc<Notify>,
     url: String,
 }
 
@@ -85,6 +88,9 @@ impl Upstream {
     async fn chat(State(this): State<Self>, Json(request): Json<Value>) -> Response {
         let prompt = request["messages"][0]["content"].as_str().unwrap().to_owned();
         this.requests.lock().unwrap().push(request);
+        if prompt == "held" {
+            this.release.notified().await;
+        }
         let condition = *this.condition.borrow();
         if prompt == "endless" {
             return std::future::pending().await;

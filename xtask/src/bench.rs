@@ -24,7 +24,8 @@ const BENCHMARKS: &[(&str, &str, Kind)] = &[
     ("router", "CPU time, latency and memory, beside vLLM's router", Kind::Script(&[VLLM_ROUTER])),
     ("litellm", "the same, beside LiteLLM's proxy", Kind::Script(&[LITELLM])),
     ("records", "cost of the records of requests, and of listing a million", Kind::Script(&[])),
-    ("retrieval", "search quality, beside sentence-transformers", Kind::Script(&[SENTENCE_TRANSFORMERS])),
+    ("retrieval", "search quality, beside sentence-transformers, and search time", Kind::Script(&[SENTENCE_TRANSFORMERS])),
+    ("pdf", "words and time of text extraction, beside PDFium", Kind::Script(&[PDFIUM])),
     ("redaction", "detection of secrets, beside the gitleaks in your PATH", Kind::Script(&[])),
     ("private_files", "cost of redaction, its recall, and its false positives in projects", Kind::Script(&[])),
     ("checks", "error rates of checking which model generated an answer", Kind::Script(&[LLAMA_CPP])),
@@ -48,6 +49,7 @@ const NGINX: Peer = Peer::new(tools::REPLICAS, "nginx");
 const XLLAMACPP: Peer = Peer::only_here("xllamacpp", Source::Venv(&["xllamacpp==2026.10.11549"]));
 const VLLM_ROUTER: Peer = Peer::only_here("vllm-router", Source::Venv(&["vllm-router==0.1.17"]));
 const LITELLM: Peer = Peer::only_here("litellm", Source::Venv(&["litellm[proxy]==1.108.7"]));
+const PDFIUM: Peer = Peer::only_here("pypdfium2", Source::Venv(&["pypdfium2==5.16.1"]));
 const SENTENCE_TRANSFORMERS: Peer =
     Peer::only_here("sentence-transformers", Source::Venv(&["sentence-transformers==5.3.0"]));
 

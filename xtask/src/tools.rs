@@ -103,6 +103,7 @@ pub(crate) const DEFAULT: [Tool; 13] = [
         suite: "models from Hugging Face",
         source: Source::Hub(&[
             "HuggingFaceTB/SmolLM2-135M-Instruct",
+            "intfloat/e5-small-v2",
             "sentence-transformers/all-MiniLM-L6-v2",
         ]),
     },

@@ -22,3 +22,10 @@ pub struct SavedConversation {
     /// Title, messages and client state.
     pub content: ConversationContent,
 }
+
+/// Confirmation that a resumable chat completion is gone.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DeleteStreamResponse {
+    /// Whether the node still had it.
+    pub deleted: bool,
+}

@@ -3,7 +3,8 @@
 //! A streamed upload has the events `progress` ([`DocumentProgressEvent`]), then `done` ([`DocumentResponse`]) or `error`
 //! ([`ErrorBody`](crate::error::ErrorBody)).
 
-use bizra_domain::pattern::document::{DocumentSummary, NAME_CHARS_MAX};
+use bizra_domain::ledger::account_from_client_storage_id;
+use bizra_domain::pattern::document::{DocumentSummary, FolderShare, NAME_CHARS_MAX, no_embedder};
 use bizra_domain::pattern::sources::{RetrievedPassage, SOURCES_PER_TURN};
 use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternId, RECALL_MAX};
 use bizra_proof::envelope::format_timestamp;
@@ -23,14 +24,14 @@ pub struct AddDocumentRequest {
     pub name: String,
     /// Plain text or Markdown, at most 4 MiB.
     pub text: Option<String>,
-    /// A PDF, or a text file in UTF-8, UTF-16 or a legacy encoding, in base64.
+    /// A PDF, DOCX or HTML file, or a text file in UTF-8, UTF-16 or a legacy encoding, in base64.
     pub data: Option<String>,
     /// Whether to report progress as server-sent events.
     #[schema(default = false)]
     pub stream: Option<bool>,
 }
 
-/// Progress of adding a document.
+/// Progress of embedding documents.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DocumentProgressEvent {
     /// Number of chunks that have been embedded.
@@ -48,14 +49,16 @@ pub struct DocumentResponse {
     pub chunks: usize,
     /// Size of the stored text, in bytes.
     pub bytes: u64,
-    /// Model that embedded the document's chunks. Its name has the form `MODEL@DIGEST_PREFIX`.
-    pub embedder: EmbeddingModelDescriptor,
+    /// Model that embedded the document's chunks. Its name has the form `MODEL@DIGEST_PREFIX`. Null if none was
+    /// installed.
+    #[schema(required)]
+    pub embedder: Option<EmbeddingModelDescriptor>,
     /// Time at which the document was added.
     #[schema(value_type = TimeText)]
     pub added_at: String,
-    /// The legacy encoding in which the file was read, such as `windows-1252`. It is a guess. Only in the response to an upload.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub guessed_encoding: Option<String>,
+    /// Sentences on parts of the file that may be missing or wrong, such as scanned pages. Only in the response to an upload.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl From<DocumentSummary> for DocumentResponse {
@@ -67,9 +70,9 @@ impl From<DocumentSummary> for DocumentResponse {
             name,
             chunks,
             bytes,
-            embedder: embedder.as_ref().into(),
+            embedder: (*embedder != no_embedder()).then(|| embedder.as_ref().into()),
             added_at,
-            guessed_encoding: None,
+            warnings: Vec::new(),
         }
     }
 }
@@ -90,6 +93,85 @@ pub struct DocumentListResponse {
     /// Model that reranks search results; null if none is installed.
     #[schema(required)]
     pub rerank_model: Option<String>,
+    /// Progress of embedding the documents with `embedding_model` in the background; null if all are. Meanwhile keywords find
+    /// the others.
+    #[schema(required)]
+    pub reindexing: Option<DocumentProgressEvent>,
+    /// Folders that the caller shares, and those that others share with the caller.
+    #[serde(default)]
+    pub shares: Vec<ShareResponse>,
+}
+
+/// A folder of documents that one account shares with another.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ShareResponse {
+    /// The folder, or a single document.
+    pub folder: String,
+    /// Name of the account that owns it; `owner` for the node's owner.
+    pub from: String,
+    /// Name of the account that may read it.
+    pub to: String,
+    /// Whether that account has accepted. Until then its chats do not use the folder.
+    pub accepted: bool,
+}
+
+impl From<FolderShare> for ShareResponse {
+    fn from(FolderShare { folder, reader, is_accepted }: FolderShare) -> Self {
+        let (from, to) = (account_name(&folder.account), account_name(&reader));
+        Self { folder: folder.name, from, to, accepted: is_accepted }
+    }
+}
+
+fn account_name(storage_id: &str) -> String {
+    let account = account_from_client_storage_id(storage_id);
+    account.strip_prefix("key:").unwrap_or(account).to_owned()
+}
+
+/// A change to a share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ShareAction {
+    /// Offers a folder of the caller to the account, with all documents that it has or gets.
+    Share,
+    /// Ends that share.
+    Unshare,
+    /// Lets the caller's chats use a folder that the account has offered.
+    Accept,
+    /// Refuses or leaves that share.
+    Decline,
+}
+
+/// Request to change a share.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "action": "share", "folder": "manuals", "account": "carol" })))]
+pub struct ChangeShareRequest {
+    /// The change.
+    pub action: ShareAction,
+    /// A folder, which is the start of document names up to a `/`, or the name of one document.
+    pub folder: String,
+    /// Name of the other account; `owner` for the node's owner.
+    pub account: String,
+}
+
+/// Request for the text of a file.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "name": "note.txt", "data": "SGVsbG8u" })))]
+pub struct ExtractTextRequest {
+    /// File name. Its extension tells HTML from text.
+    pub name: String,
+    /// A PDF, DOCX or HTML file, or a text file in UTF-8, UTF-16 or a legacy encoding, in base64.
+    pub data: String,
+}
+
+/// The text of a file.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ExtractTextResponse {
+    /// At most 4 MiB. Markdown for DOCX and HTML. In a PDF, a line such as `[Page 1]` starts each page.
+    pub text: String,
+    /// Estimated number of tokens.
+    pub tokens: usize,
+    /// Sentences on parts of the file that may be missing or wrong, such as scanned pages.
+    pub warnings: Vec<String>,
 }
 
 /// Confirmation that a document was deleted.
@@ -138,6 +220,12 @@ pub struct MemoryPassage {
     /// Name of the document that the passage comes from; null for a text that was stored on its own.
     #[schema(required)]
     pub document: Option<String>,
+    /// Number of the passage's page in a PDF, from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub page: Option<u32>,
+    /// Name of the account that shares the document; absent for the caller's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shared_by: Option<String>,
     /// Salted hash of this passage, as signed in the answer's `source_hashes`: the hex SHA-256 of the answer's `salt`
     /// followed by `text`. Absent in search results.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -152,20 +240,34 @@ impl MemoryPassage {
     /// Converts a retrieved passage to its API form. If it was used for an answer, pass that answer's `salt` to include
     /// the passage's salted hash.
     pub fn new(source: RetrievedPassage, salt: Option<Salt>) -> Self {
-        let RetrievedPassage { number, turn, pattern, document, score, text } = source;
+        let RetrievedPassage { number, turn, pattern, document, page, shared_by, score, text } =
+            source;
+        let shared_by = shared_by.as_deref().map(account_name);
         let hash = salt.map(|salt| salt.hash(&text));
-        Self { number, turn, pattern: pattern.to_string(), document, hash, score, text }
+        Self {
+            number,
+            turn,
+            pattern: pattern.to_string(),
+            document,
+            page,
+            shared_by,
+            hash,
+            score,
+            text,
+        }
     }
 
     /// Converts this passage from its API form to a [`RetrievedPassage`], for rebuilding the prompt of a saved response;
     /// `None` if the pattern id is malformed.
     pub fn into_retrieved_passage(self) -> Option<RetrievedPassage> {
-        let Self { number, turn, pattern, document, score, text, .. } = self;
+        let Self { number, turn, pattern, document, page, score, text, .. } = self;
         Some(RetrievedPassage {
             number,
             turn,
             pattern: PatternId::from_text(&pattern)?,
             document,
+            page,
+            shared_by: None,
             score,
             text,
         })

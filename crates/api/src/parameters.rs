@@ -135,6 +135,9 @@ pub struct BizraRequestExtensions {
     /// Whether to add relevant passages of the caller's stored documents (RAG) and the caller's preferences to the
     /// prompt. Chat requests only. Default: the API key's `memory` setting, otherwise false.
     pub memory: Option<bool>,
+    /// Names of up to 64 of the caller's documents to answer from, even without `memory`. They are added whole if they fit,
+    /// and are searched otherwise. Chat requests only.
+    pub documents: Option<Vec<String>>,
     /// Highest backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
                         [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]

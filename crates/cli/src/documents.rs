@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_api::memory::{
-    AddDocumentRequest, DocumentListResponse, DocumentProgressEvent, DocumentResponse,
-    MemoryPassage, MemorySearchRequest, MemorySearchResponse,
+    AddDocumentRequest, ChangeShareRequest, DocumentListResponse, DocumentProgressEvent,
+    DocumentResponse, MemoryPassage, MemorySearchRequest, MemorySearchResponse, ShareAction,
+    ShareResponse,
 };
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable::escape_line;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
@@ -27,7 +28,7 @@ const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {pos}/{len} chunks, {eta} left
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DocumentsCommand {
-    /// Add text, Markdown, CSV or PDF files; exit code 1 if one was skipped
+    /// Add PDF, DOCX, HTML, CSV, Markdown or other text files; exit code 1 if one was skipped
     Add {
         /// Files or folders; hidden files of a folder, and those that its .gitignore names, are left out
         #[arg(required = true, value_name = "PATH")]
@@ -39,7 +40,7 @@ pub(super) enum DocumentsCommand {
         #[arg(long)]
         replace: bool,
     },
-    /// List your documents
+    /// List your documents and shares
     List,
     /// Delete documents
     Rm {
@@ -55,6 +56,22 @@ pub(super) enum DocumentsCommand {
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
     },
+    /// Offer another account to search a folder of yours, with the documents that it has or gets
+    Share(ShareArgs),
+    /// Stop sharing a folder with an account
+    Unshare(ShareArgs),
+    /// Let your chats use a folder that an account has offered you
+    Accept(ShareArgs),
+    /// Refuse or leave a folder of another account
+    Decline(ShareArgs),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ShareArgs {
+    /// Start of document names up to a /, or the name of one document
+    folder: String,
+    /// Name of the other account; owner for the node's owner
+    account: String,
 }
 
 /// Runs a `bizra documents` subcommand and returns the exit code.
@@ -69,12 +86,7 @@ pub(super) async fn run(
         }
         DocumentsCommand::List => {
             let response = client.get(&["memory", "documents"]).await?;
-            output.print_response(client, &response, |it: &DocumentListResponse| {
-                match it.documents.as_slice() {
-                    [] => "no documents; add one with: bizra documents add FILE\n".to_owned(),
-                    documents => format_documents(documents),
-                }
-            })
+            output.print_response(client, &response, format_listing)
         }
         DocumentsCommand::Rm { names } => {
             for name in names {
@@ -94,7 +106,37 @@ pub(super) async fn run(
                 format_retrieved_sources(&it.sources)
             })
         }
+        DocumentsCommand::Share(args) => {
+            change_share(ShareAction::Share, args, client, output).await
+        }
+        DocumentsCommand::Unshare(args) => {
+            change_share(ShareAction::Unshare, args, client, output).await
+        }
+        DocumentsCommand::Accept(args) => {
+            change_share(ShareAction::Accept, args, client, output).await
+        }
+        DocumentsCommand::Decline(args) => {
+            change_share(ShareAction::Decline, args, client, output).await
+        }
     }
+}
+
+async fn change_share(
+    action: ShareAction,
+    ShareArgs { folder, account }: ShareArgs,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    let response =
+        client.post(&["memory", "shares"], &ChangeShareRequest { action, folder, account }).await?;
+    output.print_response(client, &response, |ShareResponse { folder, from, to, accepted }: &ShareResponse| {
+        let line = match action {
+            ShareAction::Unshare | ShareAction::Decline => format!("{from} no longer shares {folder} with {to}"),
+            _ if *accepted => format!("{from} shares {folder} with {to}"),
+            _ => format!("offered {folder} to {to}, who can accept it on the page, or with: bizra documents accept {folder:?} {from}"),
+        };
+        format!("{}\n", escape_line(&line))
+    })
 }
 
 /// Returns the files in `paths`, each with its document name.
@@ -166,16 +208,22 @@ async fn add_documents(
                 output.print_response(client, &response, |it: &DocumentResponse| {
                     let verb = if exists { "replaced" } else { "added" };
                     let unit = if it.chunks == 1 { "chunk" } else { "chunks" };
-                    let line = format!(
-                        "{verb} {}: {} {unit}, embedded with {}",
-                        it.name, it.chunks, it.embedder.name
-                    );
-                    let guess = it
-                        .guessed_encoding
-                        .as_ref()
-                        .map(|it| format!("; read as {it}, which is a guess"));
-                    format!("{}\n", escape_line(&(line + &guess.unwrap_or_default())))
+                    let index = match &it.embedder {
+                        Some(embedder) => format!("embedded with {}", embedder.name),
+                        None => "found by keywords only".to_owned(),
+                    };
+                    format!(
+                        "{}\n",
+                        escape_line(&format!("{verb} {}: {} {unit}, {index}", it.name, it.chunks))
+                    )
                 })?;
+                for warning in client.parse::<DocumentResponse>(&response)?.warnings {
+                    writeln!(
+                        output.errors,
+                        "bizra: {}",
+                        escape_line(&format!("warning: {name}: {warning}"))
+                    )?;
+                }
                 continue;
             }
             Err(CliError::Usage(reason)) => reason,
@@ -189,6 +237,12 @@ async fn add_documents(
         };
         writeln!(output.errors, "bizra: {}", escape_line(&format!("skipped {name}: {reason}")))?;
         exit_code = 1;
+    }
+    if stored.embedding_model.is_none() {
+        writeln!(
+            output.errors,
+            "bizra: to search by meaning too, run: bizra models pull all-minilm"
+        )?;
     }
     Ok(exit_code)
 }
@@ -221,11 +275,28 @@ async fn upload_document(file: &Path, name: &str, client: &NodeClient) -> Result
     Err(client.protocol_error("the stream ended before the document was stored".to_owned()))
 }
 
-fn format_documents(documents: &[DocumentResponse]) -> String {
-    let rows = documents
-        .iter()
-        .map(|it| show::row![it.name, it.chunks, it.bytes, it.added_at, it.embedder.name]);
-    show::format_rows(&["NAME", "CHUNKS", "BYTES", "ADDED", "EMBEDDER"], rows)
+fn format_listing(listing: &DocumentListResponse) -> String {
+    let rows = listing.documents.iter().map(|it| {
+        let embedder = it.embedder.as_ref().map_or("-", |it| &it.name);
+        show::row![it.name, it.chunks, it.bytes, it.added_at, embedder]
+    });
+    let mut text = match listing.documents.is_empty() {
+        true => "no documents; add one with: bizra documents add FILE\n".to_owned(),
+        false => show::format_rows(&["NAME", "CHUNKS", "BYTES", "ADDED", "EMBEDDER"], rows),
+    };
+    if let Some((progress, model)) = listing.reindexing.zip(listing.embedding_model.as_deref()) {
+        let DocumentProgressEvent { embedded, chunks } = progress;
+        text += &format!(
+            "\nreindexing with {}: {embedded} of {chunks} chunks; keywords find the others\n",
+            escape_line(model)
+        );
+    }
+    if !listing.shares.is_empty() {
+        let state = |it: &ShareResponse| if it.accepted { "accepted" } else { "offered" };
+        let rows = listing.shares.iter().map(|it| show::row![it.folder, it.from, it.to, state(it)]);
+        text += &format!("\n{}", show::format_rows(&["SHARED", "FROM", "TO", "STATE"], rows));
+    }
+    text
 }
 
 /// Formats the document passages and patterns retrieved for an answer or a search as a table.
@@ -235,7 +306,9 @@ pub(super) fn format_retrieved_sources(sources: &[MemoryPassage]) -> String {
     }
     let rows = sources.iter().map(|it| {
         let text = it.text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let origin = it.document.as_ref().unwrap_or(&it.pattern);
+        let mut origin = it.document.as_ref().unwrap_or(&it.pattern).clone();
+        origin.extend(it.page.map(|page| format!(", page {page}")));
+        origin.extend(it.shared_by.as_ref().map(|account| format!(" (from {account})")));
         show::row![
             format!("[{}]", it.number),
             format!("{:.2}", it.score),

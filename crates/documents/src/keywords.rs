@@ -1,11 +1,12 @@
 //! Keyword search with BM25 (Robertson and Zaragoza, 2009), at k1 = 1.2 and b = 0.75.
 
-use std::collections::{HashMap, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::fmt;
 use std::hash::Hash;
 use std::sync::LazyLock;
 
-use bm25::{Embedder, EmbedderBuilder, Embedding, Scorer, TokenEmbedding, Tokenizer};
+use bm25::{Embedder, EmbedderBuilder, TokenEmbedder, Tokenizer};
 use frostem::{Algorithm, Stemmer};
 
 /// Assumed mean number of terms in a chunk. A constant, since the library fixes a chunk's weights when it is added.
@@ -57,17 +58,21 @@ pub struct KeywordHit<Id> {
     pub score: f32,
     /// Whether it has more than half of the terms.
     pub has_most_terms: bool,
+    /// Whether it has half of the terms, or two.
+    pub has_some_terms: bool,
     /// Whether it has a number or code of the query that at most four chunks have, and a further term unless the query has none.
     pub has_identifier: bool,
 }
 
 /// An inverted index of one collection, which has its own term statistics. It holds hashes of terms, and no text.
+///
+/// The library weighs the terms. Its own index scans a chunk for each of its matching terms, which is fifty times slower.
 pub struct KeywordIndex<Id> {
     embedder: Embedder<u32, Terms>,
-    /// By row, since an id is repeated for each of its terms.
-    scorer: Scorer<u32, u32>,
-    ids: HashMap<u32, Id>,
-    last_row: u32,
+    /// For the hash of each term, the rows that have it and its weight there.
+    postings: HashMap<u32, Vec<(u32, f32)>>,
+    /// By row.
+    ids: Vec<Id>,
 }
 
 impl<Id> fmt::Debug for KeywordIndex<Id> {
@@ -79,31 +84,47 @@ impl<Id> fmt::Debug for KeywordIndex<Id> {
 impl<Id> Default for KeywordIndex<Id> {
     fn default() -> Self {
         let embedder = EmbedderBuilder::with_avgdl(CHUNK_TERMS).build();
-        Self { embedder, scorer: Scorer::new(), ids: HashMap::new(), last_row: 0 }
+        Self { embedder, postings: HashMap::new(), ids: Vec::new() }
     }
 }
 
 impl<Id: Clone + Ord + Hash> KeywordIndex<Id> {
     /// Removes the chunks that are not among `ids`, and returns those of `ids` that are not in the index.
     pub fn retain(&mut self, mut ids: HashSet<Id>) -> Vec<Id> {
-        self.ids.extract_if(|_, id| !ids.remove(id)).for_each(|(row, _)| self.scorer.remove(&row));
+        self.remove(|id| !ids.remove(id));
         ids.into_iter().collect()
+    }
+
+    /// Removes the chunks that are `is_removed` with all their terms, and returns whether there were any.
+    pub fn remove(&mut self, mut is_removed: impl FnMut(&Id) -> bool) -> bool {
+        let (mut new_rows, mut kept) = (Vec::with_capacity(self.ids.len()), 0);
+        self.ids.retain(|id| {
+            let is_kept = !is_removed(id);
+            new_rows.push(is_kept.then_some(kept));
+            kept += u32::from(is_kept);
+            is_kept
+        });
+        let has_changed = self.ids.len() < new_rows.len();
+        if has_changed {
+            self.postings.retain(|_, rows| {
+                rows.retain_mut(|(row, _)| new_rows[*row as usize].map(|new| *row = new).is_some());
+                !rows.is_empty()
+            });
+        }
+        has_changed
     }
 
     /// Adds a chunk that is not in the index.
     pub fn insert(&mut self, id: Id, text: &str) {
-        self.last_row = self.last_row.wrapping_add(1);
-        self.scorer.upsert(&self.last_row, self.embed(text));
-        self.ids.insert(self.last_row, id);
-    }
-
-    /// The library keeps a weight for each occurrence of a term, and scans them all.
-    fn embed(&self, text: &str) -> Embedding<u32> {
-        let mut embedding = self.embedder.embed(text);
-        embedding.sort_unstable_by_key(|it| it.index);
-        embedding.dedup_by_key(|it| it.index);
-        embedding.shrink_to_fit();
-        embedding
+        let row = self.ids.len() as u32;
+        self.ids.push(id);
+        for term in self.embedder.embed(text).iter() {
+            let rows = self.postings.entry(term.index).or_default();
+            // The library repeats a term's weight for each occurrence.
+            if rows.last().is_none_or(|it| it.0 != row) {
+                rows.push((row, term.value));
+            }
+        }
     }
 
     /// Returns the best `limit` chunks for `query` that `is_wanted`, the best first.
@@ -119,28 +140,30 @@ impl<Id: Clone + Ord + Hash> KeywordIndex<Id> {
         terms.sort_by_key(|it| !has_digit(it));
         terms.truncate(QUERY_TERMS_MAX);
         // Per row: the score, the number of terms, and whether one is an identifier.
-        let mut rows = HashMap::<u32, (f32, usize, bool)>::new();
+        let mut rows = vec![(0.0_f32, 0_usize, false); self.ids.len()];
         for term in &terms {
-            let index = <u32 as bm25::TokenEmbedder>::embed(term);
-            let matches =
-                self.scorer.matches(&Embedding(vec![TokenEmbedding { index, value: 1.0 }]));
+            let Some(matches) = self.postings.get(&<u32 as TokenEmbedder>::embed(term)) else { continue };
+            let (all, matching) = (self.ids.len() as f32, matches.len() as f32);
+            let inverse_frequency = ((all - matching + 0.5) / (matching + 0.5)).ln_1p();
             let is_identifier =
                 matches.len() <= IDENTIFIED_CHUNKS_MAX && term.len() >= 3 && has_digit(term);
-            for it in matches {
-                let row = rows.entry(it.id).or_default();
-                *row = (row.0 + it.score, row.1 + 1, row.2 || is_identifier);
+            for (row, weight) in matches {
+                let row = &mut rows[*row as usize];
+                *row = (row.0 + inverse_frequency * weight, row.1 + 1, row.2 || is_identifier);
             }
         }
-        let hits = rows.into_iter().filter_map(|(row, it)| Some((self.ids.get(&row)?, it)));
-        let mut hits: Vec<_> = hits.filter(|it| is_wanted(it.0)).collect();
-        hits.sort_unstable_by(|(id, a), (other, b)| {
-            b.0.total_cmp(&a.0).then_with(|| id.cmp(other))
-        });
+        // Best first, so that `is_wanted` is asked only until there are enough.
+        let matching = self.ids.iter().zip(&rows).enumerate().filter(|it| it.1.1.1 > 0);
+        // The bits of positive numbers are ordered as the numbers are.
+        let mut heap = BinaryHeap::from_iter(matching.map(|(row, (id, it))| (it.0.to_bits(), Reverse(id), row)));
+        let hits = std::iter::from_fn(|| heap.pop()).map(|(_, Reverse(id), row)| (id, rows[row]));
+        let hits = hits.filter(|it| is_wanted(it.0));
         let hits =
-            hits.into_iter().take(limit).map(|(id, (score, count, has_identifier))| KeywordHit {
+            hits.take(limit).map(|(id, (score, count, has_identifier))| KeywordHit {
                 id: id.clone(),
                 score,
                 has_most_terms: 2 * count > terms.len(),
+                has_some_terms: count >= terms.len().div_ceil(2).min(2),
                 has_identifier: has_identifier && count >= terms.len().min(2),
             });
         hits.collect()
@@ -154,20 +177,20 @@ mod tests {
     use super::*;
 
     proptest! {
-            #[test]
-            fn a_number_is_found_between_any_punctuation(wanted in 0..60_u32, before in "[-,;#/ (_:]", after in "[,;.\t)]") {
-                let mut index = KeywordIndex::default();
-                for id in 0..60 {
-                    index.insert(id, &format!("Invoices of 2024, total 7{before}{}{after}5", 20_400 + id));
-                }
-                let filler: String = ('a'..='z').map(|it| format!(" x{it} y{it}")).collect();
-                let query = format!("INV-{} of 2024:{filler}. What is its total?", 20_400 + wanted);
-                let unrelated = format!("Boeing {}", 20_400 + wanted);
-    prop_assert!(!index.search(&unrelated, 1, |_| true)[0].has_identifier);
-                let hits = index.search(&query, 2, |_| true);
-                prop_assert_eq!((hits[0].id, hits[0].has_identifier, hits[1].has_identifier), (wanted, true, false));
-                prop_assert_eq!(index.retain((0..=60).filter(|it| *it != wanted).collect()), [60]);
-                prop_assert!(index.search(&query, 60, |_| true).iter().all(|it| it.id != wanted));
+        #[test]
+        fn a_number_is_found_between_any_punctuation(wanted in 0..60_u32, before in "[-,;#/ (_:]", after in "[,;.\t)]") {
+            let mut index = KeywordIndex::default();
+            for id in 0..60 {
+                index.insert(id, &format!("Invoices of 2024, total 7{before}{}{after}5", 20_400 + id));
             }
+            let filler: String = ('a'..='z').map(|it| format!(" x{it} y{it}")).collect();
+            let query = format!("INV-{} of 2024:{filler}. What is its total?", 20_400 + wanted);
+            let unrelated = format!("Boeing {}", 20_400 + wanted);
+            prop_assert!(!index.search(&unrelated, 1, |_| true)[0].has_identifier);
+            let hits = index.search(&query, 2, |_| true);
+            prop_assert_eq!((hits[0].id, hits[0].has_identifier, hits[1].has_identifier), (wanted, true, false));
+            prop_assert_eq!(index.retain((0..=60).filter(|it| *it != wanted).collect()), [60]);
+            prop_assert!(index.search(&query, 60, |_| true).iter().all(|it| it.id != wanted));
         }
+    }
 }

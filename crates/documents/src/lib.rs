@@ -1,5 +1,5 @@
-//! The parts of document search that need no model: decoding text files, a keyword index, and ranking.
+//! The parts of document search that need no model: chunking, a keyword index, and ranking.
 
-pub mod encoding;
+pub mod chunking;
 pub mod keywords;
 pub mod ranking;

@@ -8,38 +8,100 @@ use crate::keywords::KeywordHit;
 /// Weight of the similarity, as in Bruch, Gai and Ingber, "An Analysis of Fusion Functions for Hybrid Retrieval" (2023).
 const SIMILARITY_WEIGHT: f32 = 0.8;
 
-/// Ranks chunks by a convex combination of their cosine similarity and their BM25 score, each scaled from its least
-/// possible value to the best one found. Returns scores from 0 to 1, the best first.
+/// Least [rescaled](Baseline::rescale) similarity at which a chunk is relevant. With all-MiniLM, e5, multi-qa-MiniLM and
+/// multilingual MiniLM alike, unrelated requests stay below about this, and paraphrased questions above.
+pub const SIMILARITY_MIN: f32 = 0.2;
+
+/// Highest baseline. A model whose baseline is higher tells no texts apart, and rescaling would only amplify its noise.
+const BASELINE_MAX: f32 = 0.85;
+
+/// Returns sentences on unrelated subjects, against which a [`Baseline`] is measured.
+pub fn baseline_texts() -> impl Iterator<Item = &'static str> {
+    include_str!("baseline.txt").lines()
+}
+
+/// Cosine similarity of a query to texts that have nothing to do with it: about 0 with all-MiniLM, and 0.73 with e5.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Baseline(f32);
+
+impl Baseline {
+    /// Takes the median of the query's similarities to the [`baseline_texts`], since it may be about one of them.
+    pub fn new(mut similarities: Vec<f32>) -> Self {
+        similarities.sort_by(f32::total_cmp);
+        Self(similarities.get(similarities.len() / 2).map_or(0.0, |it| it.min(BASELINE_MAX)))
+    }
+
+    /// Maps a cosine similarity to a scale that all models share, on which the baseline is 0 and an equal text 1, as
+    /// BERTScore does (Zhang et al., 2020).
+    pub fn rescale(self, cosine: f32) -> f32 {
+        (cosine - self.0) / (1.0 - self.0)
+    }
+
+    /// Inverts [`Self::rescale`].
+    pub fn cosine(self, similarity: f32) -> f32 {
+        self.0 + similarity * (1.0 - self.0)
+    }
+}
+
+/// The chunks that a vector search found.
+#[derive(Clone, Debug)]
+pub struct SimilarChunks<Id> {
+    /// With their rescaled similarity, at least `similarity_min`.
+    pub chunks: Vec<(Id, f32)>,
+    /// Least rescaled similarity that was asked for.
+    pub similarity_min: f32,
+    /// Whether further chunks may be similar enough.
+    pub is_cut_off: bool,
+}
+
+/// A chunk in a ranking.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RankedChunk<Id> {
+    /// The chunk.
+    pub id: Id,
+    /// From 0 to 1; higher is more relevant.
+    pub score: f32,
+    /// See [`KeywordHit::has_identifier`].
+    pub has_identifier: bool,
+}
+
+/// Ranks chunks by a convex combination of their similarity and their BM25 score, each scaled from its least possible value
+/// to the best one found. Returns the best first.
 ///
-/// `similar` has the chunks of at least `similarity_min`; `is_cut_off` says that there may be more. A chunk that is not
-/// similar enough needs most of the terms or an identifier, since one common word shows no relevance.
+/// A chunk that is not similar enough needs most of the terms or an identifier, since one common word shows no relevance. One
+/// for which not `has_vector` is ranked by BM25 alone, and needs only some terms.
 pub fn fuse<Id: Clone + Eq + Hash>(
-    similar: &[(Id, f32)],
-    similarity_min: f32,
-    is_cut_off: bool,
+    SimilarChunks { chunks: similar, similarity_min, is_cut_off }: &SimilarChunks<Id>,
     keywords: &[KeywordHit<Id>],
-) -> Vec<(Id, f32)> {
+    has_vector: impl Fn(&Id) -> bool,
+) -> Vec<RankedChunk<Id>> {
     let similarities = || similar.iter().map(|it| it.1);
-    let best = similarities().fold(similarity_min, f32::max);
-    let unlisted = if is_cut_off { similarities().fold(best, f32::min) } else { similarity_min };
+    let best = similarities().fold(*similarity_min, f32::max);
+    let unlisted = if *is_cut_off { similarities().fold(best, f32::min) } else { *similarity_min };
     let hits: HashMap<_, _> = keywords.iter().map(|it| (&it.id, it)).collect();
     let keyword_best = keywords.iter().map(|it| it.score).fold(f32::MIN_POSITIVE, f32::max);
     let others = keywords.iter().filter(|it| {
-        (is_cut_off || it.has_most_terms || it.has_identifier)
-            && similar.iter().all(|(id, _)| *id != it.id)
+        let has_terms =
+            if has_vector(&it.id) { *is_cut_off || it.has_most_terms } else { it.has_some_terms };
+        (has_terms || it.has_identifier) && similar.iter().all(|(id, _)| *id != it.id)
     });
     let candidates =
         similar.iter().map(|it| (&it.0, it.1)).chain(others.map(|it| (&it.id, unlisted)));
     let scored = candidates.map(|(id, similarity)| {
         let hit = hits.get(id);
-        // Embeddings hardly tell one number from another.
-        let similarity = if hit.is_some_and(|it| it.has_identifier) { best } else { similarity };
-        let meaning = (similarity + 1.0) / (best + 1.0).max(f32::EPSILON);
+        let has_identifier = hit.is_some_and(|it| it.has_identifier);
         let words = hit.map_or(0.0, |it| it.score / keyword_best);
-        (id.clone(), SIMILARITY_WEIGHT * meaning + (1.0 - SIMILARITY_WEIGHT) * words)
+        let meaning = match (has_identifier, has_vector(id)) {
+            // Embeddings hardly tell one number from another.
+            (true, _) => 1.0,
+            (false, true) => (similarity + 1.0) / (best + 1.0).max(f32::EPSILON),
+            (false, false) => words,
+        };
+        let score = SIMILARITY_WEIGHT * meaning + (1.0 - SIMILARITY_WEIGHT) * words;
+        RankedChunk { id: id.clone(), score, has_identifier }
     });
     let mut ranked: Vec<_> = scored.collect();
-    ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
+    ranked.sort_by(|a, b| b.score.total_cmp(&a.score));
     ranked
 }
 
@@ -73,18 +135,30 @@ pub fn named_documents(query: &str, names: Vec<String>) -> Vec<String> {
     named.iter().filter(|it| !is_shadowed(&it.0)).map(|it| it.1.clone()).collect()
 }
 
+/// Returns `query` without the words that contain the file name of one of `documents`. Each chunk of that file would match them.
+pub fn without_names<'n>(query: &str, documents: impl Iterator<Item = &'n str>) -> String {
+    let names = Vec::from_iter(
+        documents.filter_map(|it| it.rsplit(['/', ' ']).next()).map(str::to_lowercase),
+    );
+    let is_name =
+        |word: &str| names.iter().any(|it| may_name_a_file(it) && word.to_lowercase().contains(it));
+    Vec::from_iter(query.split_whitespace().filter(|it| !is_name(it))).join(" ")
+}
+
+/// Returns up to `count` items at even distances, starting with the first.
+pub fn spread<T>(items: &[T], count: usize) -> impl Iterator<Item = &T> {
+    let count = count.min(items.len());
+    (0..count).map(move |it| &items[it * items.len() / count])
+}
+
 /// Reorders `ranked` so that each document has its best chunk before any has its second, and so on.
-pub fn interleave<T, Name: Eq + Hash>(ranked: &mut [T], document: impl Fn(&T) -> Name) {
+pub fn interleave<T, Name: Eq + Hash>(ranked: Vec<T>, document: impl Fn(&T) -> Name) -> Vec<T> {
     let mut counts = HashMap::new();
-    let ranks =
-        ranked.iter().map(|it| *counts.entry(document(it)).and_modify(|it| *it += 1).or_insert(0));
-    let mut ranks: Vec<usize> = ranks.collect();
-    // Insertion sort, which is stable; there are at most a few hundred.
-    for end in 1..ranked.len() {
-        let start = ranks[..end].partition_point(|it| *it <= ranks[end]);
-        ranks[start..=end].rotate_right(1);
-        ranked[start..=end].rotate_right(1);
-    }
+    let mut rank =
+        |it: &T| *counts.entry(document(it)).and_modify(|it| *it += 1).or_insert(0_usize);
+    let mut ranked = Vec::from_iter(ranked.into_iter().map(|it| (rank(&it), it)));
+    ranked.sort_by_key(|it| it.0);
+    ranked.into_iter().map(|it| it.1).collect()
 }
 
 #[cfg(test)]
@@ -97,12 +171,20 @@ mod tests {
             id,
             score,
             has_most_terms: false,
+            has_some_terms: true,
             has_identifier,
         };
         let keywords =
             [hit("row", 5.0, true), hit("similar", 4.0, false), hit("unrelated", 3.0, false)];
-        let ranked = fuse(&[("nearest", 0.8), ("similar", 0.7)], 0.2, false, &keywords);
-        assert_eq!(Vec::from_iter(ranked.iter().map(|it| it.0)), ["row", "similar", "nearest"]);
+        let chunks = vec![("nearest", 0.8), ("similar", 0.7)];
+        let similar = SimilarChunks { chunks, similarity_min: 0.2, is_cut_off: false };
+        let ranking = |without_vector| {
+            Vec::from_iter(
+                fuse(&similar, &keywords, |it| *it != without_vector).iter().map(|it| it.id),
+            )
+        };
+        assert_eq!(ranking(""), ["row", "similar", "nearest"]);
+        assert_eq!(ranking("unrelated"), ["row", "similar", "nearest", "unrelated"]);
     }
 
     #[test]
@@ -130,8 +212,7 @@ mod tests {
 
     #[test]
     fn each_document_gets_a_turn() {
-        let mut ranked = ["a1", "a2", "a3", "b1", "c1", "b2"];
-        interleave(&mut ranked, |it| it.as_bytes()[0]);
+        let ranked = interleave(vec!["a1", "a2", "a3", "b1", "c1", "b2"], |it| it.as_bytes()[0]);
         assert_eq!(ranked, ["a1", "b1", "c1", "a2", "b2", "a3"]);
     }
 }

@@ -49,7 +49,6 @@ pub mod merge;
 pub mod metadata;
 pub mod model;
 pub mod network;
-mod pdf;
 pub mod pretokenizer;
 pub mod program;
 mod projection;

@@ -22,6 +22,7 @@ use bizra_domain::inference::check::ClaimedAnswer;
 use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tokenizer::TokenizerRequest;
 use bizra_domain::inference::{BackendError, InferenceRequest};
+use bizra_extract::{Format, extract_text};
 use bizra_os::program::find_sibling_binary;
 use jiff::Timestamp;
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -51,7 +52,7 @@ const EMBEDDER_ID: &str = "embedder-id";
 const SERVE: &str = "serve";
 const SERVE_ENCODER: &str = "serve-encoder";
 const CONVERT: &str = "convert";
-const PDF_TEXT: &str = "pdf-text";
+const EXTRACT_TEXT: &str = "extract-text";
 
 /// Memory limit of the child process that reads model file headers, in bytes. About ten times what the largest
 /// vocabularies need.
@@ -60,10 +61,10 @@ const INSPECT_MEMORY_BYTES: u64 = 2 << 30;
 /// Memory limit for converting a model to GGUF, in bytes: enough for the vocabulary and a few rows of a tensor.
 const CONVERT_MEMORY_BYTES: u64 = 4 << 30;
 
-/// Memory limit for extracting the text of one PDF, in bytes.
-const PDF_MEMORY_BYTES: u64 = 1 << 30;
-/// CPU time limit for extracting the text of one PDF, in seconds.
-const PDF_CPU_SECONDS: u64 = 30;
+/// Memory limit for extracting the text of one file, in bytes.
+const EXTRACT_MEMORY_BYTES: u64 = 1 << 30;
+/// CPU time limit for extracting the text of one file, in seconds.
+const EXTRACT_CPU_SECONDS: u64 = 30;
 
 /// CPU time limit of the child process that reads model file headers, in seconds.
 const INSPECT_CPU_SECONDS: u64 = 60;
@@ -224,12 +225,14 @@ pub fn build_convert_command(
     Ok(command)
 }
 
-/// Builds the command that reads a PDF from stdin and writes its text to stdout in UTF-8.
+/// Builds the command that reads a file in `format` from stdin, and writes the result of [`extract_text`] to stdout as JSON.
 ///
 /// # Errors
 /// If no engine executable is found.
-pub fn pdf_text_command() -> Result<Command, String> {
-    engine_command(PDF_TEXT)
+pub fn extract_text_command(format: Format) -> Result<Command, String> {
+    let mut command = engine_command(EXTRACT_TEXT)?;
+    command.arg(serde_json::json!(format).to_string());
+    Ok(command)
 }
 
 /// Reads the headers of the model files `paths` in a child process. If llama.cpp is available (`has_llama_server`), it
@@ -318,13 +321,13 @@ fn run_subcommand(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
         return convert_to_gguf(model_dir.as_ref(), output.as_ref(), &quantization, &name)
             .map_err(io::Error::other);
     }
-    if subcommand == PDF_TEXT {
-        limit_memory(PDF_MEMORY_BYTES)?;
-        set_resource_limit(Resource::Cpu, PDF_CPU_SECONDS)?;
-        let mut pdf = Vec::new();
-        io::stdin().read_to_end(&mut pdf)?;
-        let text = crate::pdf::extract_text(&pdf).map_err(io::Error::other)?;
-        return io::stdout().write_all(text.as_bytes());
+    if subcommand == EXTRACT_TEXT {
+        limit_memory(EXTRACT_MEMORY_BYTES)?;
+        set_resource_limit(Resource::Cpu, EXTRACT_CPU_SECONDS)?;
+        let format = serde_json::from_slice(args.next().unwrap_or_default().as_encoded_bytes())?;
+        let mut file = Vec::new();
+        io::stdin().read_to_end(&mut file)?;
+        return write_json_line(io::stdout(), &extract_text(format, &file));
     }
     if subcommand == EMBEDDER_ID {
         let embedder = InProcessBertEmbedder::load(args.next().unwrap_or_default().as_ref());

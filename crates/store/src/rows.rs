@@ -34,6 +34,8 @@ pub enum KeyValueTable {
     Requests,
     /// Totals and limits of the conversations that those requests belong to.
     RequestConversations,
+    /// Folders of documents that accounts share with each other.
+    FolderShares,
 }
 
 impl KeyValueTable {
@@ -49,6 +51,7 @@ impl KeyValueTable {
         Self::Secrets,
         Self::Requests,
         Self::RequestConversations,
+        Self::FolderShares,
     ];
 
     pub(super) fn redb_definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
@@ -64,6 +67,7 @@ impl KeyValueTable {
             Self::Secrets => "secrets",
             Self::Requests => "requests",
             Self::RequestConversations => "request_conversations",
+            Self::FolderShares => "folder_shares",
         })
     }
 }

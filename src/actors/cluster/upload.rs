@@ -11,6 +11,7 @@ use bizra_cluster::protocol::{
 };
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
 use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
+use bizra_domain::pattern::document::DocumentSelection;
 use bizra_domain::personal_data::RemovedAccount;
 use bizra_domain::preference::PreferencesToDelete;
 use bizra_os::clock;
@@ -211,6 +212,14 @@ impl UploadSession {
             let deadline = Deadline::after(CALL_TIMEOUT);
             actor.gossip.forget_evidence(deadline).await?.map_err(ClusterError::new)?;
         }
+        if let Some(attachments) = DocumentSelection::attachments_of(&selection) {
+            let deadline = Deadline::after(CALL_TIMEOUT);
+            actor
+                .pattern_memory
+                .forget_documents(deadline, attachments)
+                .await?
+                .map_err(ClusterError::new)?;
+        }
         actor.store.erase_envelopes(selection, until_ms).await?;
         self.membership.last_erasure = erasure.id;
         // Save before compacting: the store retries a failed compaction by itself.
@@ -245,7 +254,8 @@ async fn delete_account_data(
     let records = actor.request_records.erase_account(deadline, removed.account.clone());
     records.await?.map_err(ClusterError::new)?;
     let Some(storage_id) = &removed.storage_id else { return Ok(()) };
-    let result = actor.pattern_memory.forget_all_documents(deadline, storage_id.clone()).await?;
+    let documents = DocumentSelection::Account(storage_id.clone());
+    let result = actor.pattern_memory.forget_documents(deadline, documents).await?;
     result.map_err(ClusterError::new)?;
     // No time limit: a replica that was cut off has gone on answering, and no later account has this id.
     actor.store.erase_envelopes(EnvelopesToErase::Owner(storage_id.clone()), i64::MAX).await?;

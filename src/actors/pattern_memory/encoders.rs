@@ -10,6 +10,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::RequestLimits;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{BackendError, GenerationResult, ModelInfo};
+use bizra_domain::pattern::document::no_embedder;
 use bizra_domain::pattern::{EMBEDDER_CHARS_MAX, PatternEmbedding};
 
 use super::service::unavailable_error;
@@ -51,8 +52,7 @@ impl InstalledEncoders {
     /// Finds the installed embedding model whose name matches `embedder`. The hash is not compared, so the model may be
     /// another version than the one that `embedder` identifies.
     pub(super) fn find_embedder(&self, embedder: &EmbedderId) -> Option<&InstalledEncoder> {
-        self.of_kind(InferenceRequestKind::Embedding)
-            .find(|it| it.truncated_model_name() == embedder.model_name())
+        self.of_kind(InferenceRequestKind::Embedding).find(|it| it.has_name_of(embedder))
     }
 
     /// Chooses the embedding model for new texts: the first of `preferred` that is installed, or else any installed
@@ -75,6 +75,17 @@ impl InstalledEncoder {
     fn truncated_model_name(&self) -> &str {
         let name = &self.model.name;
         &name[..name.floor_char_boundary(EMBEDDER_CHARS_MAX - DIGEST_DIGITS - 1)]
+    }
+
+    /// Whether `embedder` is this model, or another version of it.
+    pub(super) fn has_name_of(&self, embedder: &EmbedderId) -> bool {
+        self.truncated_model_name() == embedder.model_name() && *embedder != no_embedder()
+    }
+
+    /// Counts the tokens of `text` with the model's tokenizer, up to its context window.
+    pub(super) async fn count_tokens(&self, text: String) -> Result<usize, PatternMemoryError> {
+        let task = EmbedOrRerankInput { query: None, inputs: vec![text], truncate: true };
+        Ok(self.run(&task).await?.map_or(0, |it| it.prompt_tokens))
     }
 
     /// Embeds `texts`, in order. A text that exceeds the context window is truncated if `truncate` is set, and otherwise

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bizra_domain::federation::ProposalId;
-use bizra_domain::pattern::document::{DocumentId, DocumentSummary};
+use bizra_domain::pattern::document::{DocumentId, DocumentSelection, DocumentSummary};
 use bizra_domain::pattern::feedback::PatternFeedback;
 use bizra_domain::pattern::table::{PatternInsertReport, PatternSubmitOutcome, PatternTable};
 use bizra_domain::pattern::{
-    PatternConsensusAcceptance, PatternError, PatternId, StorePatternInput,
+    Pattern, PatternConsensusAcceptance, PatternError, PatternId, StorePatternInput,
 };
 
 use crate::messages::addr::Reply;
@@ -38,12 +38,14 @@ pub(super) enum PatternWriteJob {
         document: Arc<DocumentId>,
         chunks: Vec<StorePatternInput>,
         chunks_max: usize,
+        /// For reindexing: a chunk of the version that `chunks` were made from. The job fails if that was deleted or replaced
+        /// meanwhile, and otherwise keeps its date.
+        original: Option<Arc<Pattern>>,
         reply: Reply<Result<DocumentSummary, PatternMemoryError>>,
     },
-    /// Deletes the named document of an account, or all of the account's documents if no name is given.
+    /// Deletes the selected documents.
     ForgetDocuments {
-        account: String,
-        name: Option<String>,
+        selection: DocumentSelection,
         reply: Reply<Result<usize, PatternMemoryError>>,
     },
     /// Records how often searches returned each pattern, as (pattern id, hits, time of the last hit in Unix milliseconds).
@@ -92,16 +94,21 @@ impl PatternWriteJob {
                 let learn = |draft| table.insert_or_merge(draft, now_ms);
                 PatternJobOutcome::Learned(new_patterns.iter().map(learn).collect())
             }
-            Self::ReplaceDocument { document, chunks, chunks_max, .. } => {
+            Self::ReplaceDocument { original: Some(original), .. }
+                if !table.pattern(original.id).is_ok_and(|it| it == original) =>
+            {
+                PatternJobOutcome::DocumentStored(Err(PatternError::NotFound(original.id)))
+            }
+            Self::ReplaceDocument { document, chunks, chunks_max, original, .. } => {
                 PatternJobOutcome::DocumentStored(table.replace_document(
                     document,
                     chunks,
                     *chunks_max,
-                    now_ms,
+                    original.as_ref().map_or(now_ms, |it| it.learned_at_ms),
                 ))
             }
-            Self::ForgetDocuments { account, name, .. } => {
-                PatternJobOutcome::ChunksForgotten(table.remove_documents(account, name.as_deref()))
+            Self::ForgetDocuments { selection, .. } => {
+                PatternJobOutcome::ChunksForgotten(table.remove_documents(selection))
             }
             // A document chunk is private, even from a caller who knows its id.
             Self::Change { id, .. } if table.pattern(*id).is_ok_and(|it| it.document.is_some()) => {

@@ -7,23 +7,26 @@
 //! back; if the on-disk state is unknown, the table is discarded and reloaded.
 
 mod documents;
+mod reindex;
 mod search;
+mod shares;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
-use bizra_domain::embedding::{Embed, EmbedError, ngram, validate_text_to_embed};
+use bizra_domain::embedding::{Embed, EmbedError, EmbedderId, ngram, validate_text_to_embed};
 use bizra_domain::federation::ProposalId;
+use bizra_domain::pattern::document::FolderShare;
 use bizra_domain::pattern::snapshot::{
-    PatternMemoryStats, PatternTableSnapshot, QueryTextOrEmbedding, RecallQuery,
+    PatternMemoryStats, PatternTableSnapshot, QueryTextOrEmbedding, RecallFilter, RecallQuery,
 };
 use bizra_domain::pattern::sources::RetrievalHistory;
 use bizra_domain::pattern::table::PatternTable;
 use bizra_domain::pattern::{
-    BATCH_MAX, PatternEmbedding, PatternId, PatternLimits, PatternPagination, PatternWithContent,
-    StorePatternInput,
+    BATCH_MAX, Pattern, PatternEmbedding, PatternId, PatternLimits, PatternPagination,
+    PatternWithContent, StorePatternInput,
 };
 use bizra_store::{PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome, Store, StoreError};
 pub use documents::DocumentIndexingDependencies;
@@ -80,8 +83,11 @@ pub struct PatternService {
     /// Search hits not yet persisted: per pattern, the count and the time of the last hit in Unix milliseconds.
     pending_hits: Mutex<HashMap<PatternId, (u64, i64)>>,
     retrieval_history: Mutex<RetrievalHistory>,
-    /// By account id. Each is built at its first search, and is no larger than the account's chunks.
-    keyword_indexes: Mutex<HashMap<String, Arc<AsyncMutex<search::AccountKeywords>>>>,
+    search_caches: Mutex<search::SearchCaches>,
+    reindexing: Mutex<reindex::ReindexState>,
+    shares: ArcSwap<Vec<FolderShare>>,
+    /// Held while `shares` is changed.
+    shares_writer: AsyncMutex<()>,
     compute_permits: Arc<Semaphore>,
     /// Semaphore that lets document uploads embed only one batch of chunks at a time, so that a search query never
     /// queues behind more than one batch.
@@ -112,7 +118,10 @@ impl PatternService {
             snapshot,
             pending_hits: Mutex::default(),
             retrieval_history: Mutex::default(),
-            keyword_indexes: Mutex::default(),
+            search_caches: Mutex::default(),
+            reindexing: Mutex::default(),
+            shares: ArcSwap::default(),
+            shares_writer: AsyncMutex::default(),
             compute_permits,
             upload_permits: Semaphore::new(1),
             upload_locks: Mutex::default(),
@@ -128,7 +137,7 @@ impl PatternService {
         // Drop the old table first, so that up to 200 MB are not held twice.
         writer_state.table = None;
         writer_state.table = Some(self.load_pattern_table().await?);
-        Ok(())
+        self.load_shares().await
     }
 
     /// Queues a job and returns once its reply is sent. The job runs even if the caller is cancelled, since other jobs
@@ -229,7 +238,7 @@ impl PatternService {
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
         let (started_at, service) = (Instant::now(), Arc::clone(self));
         let embeddings = match &query.target {
-            QueryTextOrEmbedding::Text(text) => self.embed_query(text, &query).await?,
+            QueryTextOrEmbedding::Text(text) => self.embed_query(text, &query.filter).await?,
             QueryTextOrEmbedding::Embedding(embedding) => vec![embedding.clone()],
         };
         let matches = self
@@ -239,49 +248,39 @@ impl PatternService {
         Ok(matches)
     }
 
-    /// Embeds the query text with each embedding model that the candidate patterns were stored with. If the node lacks
-    /// such a model, those patterns are skipped, since clients may supply their own embeddings. If an uploaded document
-    /// needs the missing model, the search fails instead.
+    /// Embeds the query text with each embedding model that the patterns which pass `filter` were stored with. A model that the
+    /// node lacks is skipped: clients may supply their own embeddings, and documents may not be reindexed yet.
     async fn embed_query(
         &self,
-        text: &Arc<str>,
-        query: &RecallQuery,
+        text: &str,
+        filter: &RecallFilter,
     ) -> Result<Vec<PatternEmbedding>, PatternMemoryError> {
-        let (snapshot, embedder) = (self.snapshot.load_full(), Arc::clone(&self.deps.embedder));
-        let (query_text, query) = (Arc::clone(text), query.clone());
-        let embed_with_default = move || {
-            validate_text_to_embed(&query_text)
-                .map_err(|error| PatternMemoryError::Embedding(error.to_string()))?;
-            let (using_default, others): (Vec<_>, Vec<_>) = snapshot
-                .one_pattern_per_embedder(&query)
-                .into_iter()
-                .partition(|it| *it.embedder == *embedder.id());
-            let embeddings = using_default.iter().map(|_| embed_text(&*embedder, &query_text));
-            Ok((embeddings.collect::<Result<Vec<_>, _>>()?, others))
-        };
-        let (mut embeddings, others) = self.run_blocking_limited(embed_with_default).await?;
-        if others.is_empty() {
-            return Ok(embeddings);
+        validate_text_to_embed(text)
+            .map_err(|error| PatternMemoryError::Embedding(error.to_string()))?;
+        let (snapshot, filter) = (self.snapshot.load_full(), filter.clone());
+        let mut embeddings = Vec::new();
+        for embedder in self.run_blocking_limited(move || Ok(snapshot.embedders(&filter))).await? {
+            embeddings.extend(self.embed_with(&embedder, vec![text.to_owned()]).await?);
+        }
+        Ok(embeddings)
+    }
+
+    /// Embeds `texts` with exactly `embedder`. Returns nothing if the node lacks that model.
+    async fn embed_with(
+        &self,
+        embedder: &EmbedderId,
+        texts: Vec<String>,
+    ) -> Result<Vec<PatternEmbedding>, PatternMemoryError> {
+        if embedder == self.deps.embedder.id() {
+            let embedder = Arc::clone(&self.deps.embedder);
+            let embed = move || texts.iter().map(|it| embed_text(&*embedder, it)).collect();
+            return self.run_blocking_limited(embed).await;
         }
         let encoders = self.installed_encoders().await?;
-        for pattern in others {
-            let query_embedding = match encoders.find_embedder(&pattern.embedder) {
-                Some(model) => model.embed_truncated(vec![text.to_string()]).await?.pop(),
-                None => None,
-            };
-            match (
-                query_embedding.filter(|it| *it.embedder() == pattern.embedder),
-                &pattern.document,
-            ) {
-                (Some(embedding), _) => embeddings.push(embedding),
-                (None, Some(document)) => {
-                    let (document, model) =
-                        (document.name.clone(), pattern.embedder.model_name().to_owned());
-                    return Err(PatternMemoryError::EmbeddingModelChanged { document, model });
-                }
-                (None, None) => {}
-            }
-        }
+        let Some(model) = encoders.find_embedder(embedder) else { return Ok(Vec::new()) };
+        let mut embeddings = model.embed_truncated(texts).await?;
+        self.record_embedder(embeddings.first());
+        embeddings.retain(|it| **it.embedder() == *embedder);
         Ok(embeddings)
     }
 
@@ -311,18 +310,20 @@ impl PatternService {
                 Some(PatternMatch { pattern, content: content?, similarity, near_duplicates })
             })
             .collect();
+        self.count_hits(matches.iter().map(|it| &*it.pattern));
+        Ok(matches)
+    }
+
+    fn count_hits<'p>(&self, patterns: impl Iterator<Item = &'p Pattern>) {
         let now_ms = (self.deps.now_ms)();
         let mut pending_hits = lock_ignoring_poison(&self.pending_hits);
         // Hit counts only affect eviction, and documents are never evicted.
-        for PatternMatch { pattern, .. } in
-            matches.iter().filter(|it| it.pattern.document.is_none())
-        {
+        for pattern in patterns.filter(|it| it.document.is_none()) {
             if pending_hits.len() < PENDING_HITS_MAX || pending_hits.contains_key(&pattern.id) {
                 let (count, at_ms) = pending_hits.entry(pattern.id).or_default();
                 (*count, *at_ms) = (*count + 1, now_ms);
             }
         }
-        Ok(matches)
     }
 
     /// Looks up a pattern on disk.

@@ -61,11 +61,14 @@ impl From<PatternMemoryError> for ApiError {
             PatternMemoryError::Embedding(_) => {
                 Self::bad_request("TEXT_NOT_EMBEDDED", error.to_string())
             }
-            PatternMemoryError::NoEmbeddingModel => {
-                Self::new(StatusCode::CONFLICT, "NO_EMBEDDING_MODEL", error.to_string())
+            PatternMemoryError::UnknownDocument(_) => {
+                Self::new(StatusCode::NOT_FOUND, "DOCUMENT_UNKNOWN", error.to_string())
             }
-            PatternMemoryError::EmbeddingModelChanged { .. } => {
-                Self::new(StatusCode::CONFLICT, "EMBEDDING_MODEL_CHANGED", error.to_string())
+            PatternMemoryError::UnknownShare => {
+                Self::new(StatusCode::NOT_FOUND, "SHARE_UNKNOWN", error.to_string())
+            }
+            PatternMemoryError::SharesFull => {
+                Self::new(StatusCode::CONFLICT, "SHARES_FULL", error.to_string())
             }
             PatternMemoryError::Model { model, reason } => {
                 let text = format!("the model {model} failed; the node's log has the reason");

@@ -24,6 +24,8 @@ const IMPURE: &[&str] = &[
 /// Forbidden dependencies per layer. A name is banned where code mentions it as a path (`ractor::...`).
 pub(crate) const LAYERS: &[Layer] = &[
     Layer { path: "crates/api/src", banned: IMPURE },
+    Layer { path: "crates/documents/src", banned: IMPURE },
+    Layer { path: "crates/extract/src", banned: IMPURE },
     Layer { path: "crates/domain/src", banned: IMPURE },
     Layer { path: "crates/gates/src", banned: IMPURE },
     Layer { path: "crates/gateway/src", banned: IMPURE },

@@ -242,20 +242,20 @@ def tools(page: Page) -> None:
 
 
 def memory(page: Page, url: str, key: str) -> None:
-    """The Memory switch adds the key's documents to the question, and they are listed under the answer."""
+    """The Documents switch adds the key's documents to the question, and they are listed under the answer."""
     document = {"name": "house.md", "text": "The boiler is serviced every May."}
     added = page.request.post(f"{url}/api/v1/memory/documents", headers={"authorization": f"Bearer {key}"}, data=document)
     assert added.ok, added.text()
     new_chat(page)
     expect(get_answer(page, "When is the boiler serviced?")).not_to_contain_text("May")
-    page.get_by_role("switch", name="Memory").click()
+    page.get_by_role("switch", name="Documents").click()
     answer = get_answer(page, "When is the boiler serviced?")
     sources = answer.get_by_label("Sources")
     sources.get_by_text("[1] house.md", exact=True).click()
     expect(sources).to_contain_text(document["text"])
     assert document["text"] in download_question(page, answer)["messages"][-1]["text"]
-    expect(get_answer(page, "And the chimney?")).to_contain_text("Memory added nothing")
-    page.get_by_role("switch", name="Memory").click()
+    expect(get_answer(page, "And the chimney?")).to_contain_text("added nothing")
+    page.get_by_role("switch", name="Documents").click()
     with page.expect_request("**/v1/chat/completions") as sent:
         get_answer(page, "Thanks")
     # Sent explicitly, since the key's default may be the opposite.

@@ -50,6 +50,12 @@ def send_message(page: Page, text: str) -> None:
     page.keyboard.press("Enter")
 
 
+def open_view(page: Page, view: str) -> None:
+    if page.viewport_size["width"] <= PHONE["width"]:
+        page.get_by_role("button", name="Menu").click()
+    page.get_by_role("navigation", name="Views").get_by_role("link", name=view).click()
+
+
 def inject_fault(page: Page, actor: str) -> None:
     page.locator("summary", has_text=actor).click()
     page.get_by_role("button", name="Make it fail").locator("visible=true").click()

@@ -9,8 +9,8 @@ import urllib.request
 from io import BytesIO
 
 from chat import get_answer, wait_until_saved
-from page import PHONE, WIDE, bearer, open_page
-from page_management import check_layout_and_accessibility, click, confirm, open_view
+from page import PHONE, WIDE, bearer, open_page, open_view
+from page_management import check_layout_and_accessibility, click, confirm
 from PIL import Image
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
@@ -41,7 +41,7 @@ def guest_chat(page: Page) -> None:
     get_answer(page, "Forget this")
     expect(page.locator(".guest")).to_contain_text(re.compile("not saved.*bizra open"))
     expect(page.get_by_role("navigation", name="Views").get_by_role("link")).to_have_text(["Chat", "Actors"])
-    expect(page.get_by_role("switch", name="Memory")).to_have_count(0)
+    expect(page.get_by_role("switch", name="Documents")).to_have_count(0)
     page.reload()
     expect(page.get_by_role("heading", name="Talk with this node")).to_be_visible()
     page.goto("/#keys")

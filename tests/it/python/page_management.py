@@ -9,7 +9,7 @@ import re
 import sys
 
 from axe_playwright_python.sync_playwright import Axe
-from page import PHONE, WIDE, bearer, open_page
+from page import PHONE, WIDE, bearer, open_page, open_view
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -25,10 +25,6 @@ def check_layout_and_accessibility(page: Page) -> None:
 
 def click(scope: Page | Locator, name: str) -> None:
     scope.get_by_role("button", name=name, exact=True).click()
-
-
-def open_view(page: Page, view: str) -> None:
-    page.get_by_role("navigation", name="Views").get_by_role("link", name=view).click()
 
 
 def confirm(page: Page, verb: str, subject: str) -> None:
@@ -97,27 +93,27 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
 
 def search_envelopes(page: Page, bob: str) -> None:
     """Pages through all envelopes, searches them, verifies one and erases it."""
-    open_view(page, "Envelopes")
+    open_view(page, "Proofs")
     rows = page.locator(".envelope")
     expect(rows).to_have_count(25)
-    click(page, "Show older envelopes")
+    click(page, "Show older proofs")
     expect(rows).to_have_count(27)
     assert generate(page, bob, MARKUP) == 200
-    click(page, "Show new envelopes")
+    click(page, "Show new proofs")
     expect(rows.first).to_contain_text(MARKUP)
     page.get_by_label("Account", exact=True).select_option("key alice")
     expect(rows).to_have_count(2)
-    page.get_by_label("Search envelopes").fill("APPLES (red")
+    page.get_by_label("Search proofs").fill("APPLES (red")
     expect(rows).to_have_text([re.compile(r"^Alice likes \(red\) apples.*key alice.*echo")])
     expect(rows.locator("mark")).to_have_text(["(red", "apples"])
     check_layout_and_accessibility(page)
-    click(rows, "Verify envelope 0")
+    click(rows, "Verify proof 0")
     expect(page.get_by_role("dialog")).to_contain_text("Valid proof")
     page.keyboard.press("Escape")
-    confirm(page, "Erase", "envelope 0")
+    confirm(page, "Erase", "proof 0")
     expect(rows).to_contain_text("Erased")
     click(page, "Refresh")
-    expect(page.locator("main").get_by_role("status")).to_have_text("No envelope matches.")
+    expect(page.locator("main").get_by_role("status")).to_have_text("No proof matches.")
 
 
 def check_key_holder_views(page: Page) -> None:
@@ -128,15 +124,15 @@ def check_key_holder_views(page: Page) -> None:
     expect(page.locator(".card")).to_contain_text("948 tokens left today")
     expect(page.get_by_role("list", name="By model")).to_have_text(re.compile("^echo52 tokens, 2 requests$"))
     check_layout_and_accessibility(page)
-    open_view(page, "Envelopes")
+    open_view(page, "Proofs")
     expect(page.locator(".envelope")).to_have_text([re.compile("Alice likes pears"), re.compile("Erased")])
     expect(page.get_by_role("button", name="Erase")).to_have_count(0)
     check_layout_and_accessibility(page)
-    click(page, "Verify envelope 1")
+    click(page, "Verify proof 1")
     expect(page.get_by_role("dialog")).to_contain_text("Valid proof")
     page.keyboard.press("Escape")
-    page.get_by_label("Search envelopes").fill("bob")
-    expect(page.locator("main").get_by_role("status")).to_have_text("No envelope matches.")
+    page.get_by_label("Search proofs").fill("bob")
+    expect(page.locator("main").get_by_role("status")).to_have_text("No proof matches.")
 
 
 def revoke_and_remove(page: Page, bob: str) -> None:
@@ -165,7 +161,7 @@ def revoke_and_remove(page: Page, bob: str) -> None:
     click(dialog, "Remove")
     expect(dialog).to_have_count(0)
     expect(page.locator(".account-row")).to_have_count(1)
-    open_view(page, "Envelopes")
+    open_view(page, "Proofs")
     expect(page.locator(".envelope .absent")).to_have_count(25)
 
 
@@ -219,7 +215,7 @@ def manage_members(page: Page, token: str, other: Page, other_token: str) -> Non
     check_layout_and_accessibility(other)
     expect(other.get_by_role("list", name="Other members")).to_contain_text("echo")
     assert generate(other, other_token, "Hello") == 200
-    open_view(page, "Envelopes")
+    open_view(page, "Proofs")
     expect(page.locator(".envelope").first).to_contain_text("member laptop")
     open_view(page, "Federation")
 

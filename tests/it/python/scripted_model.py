@@ -6,15 +6,20 @@ Run as a program, it prints its URL. The start of a message selects other behavi
     Call: TOOL     calls that tool with a = 40 and b = 2, and then reports the result
     Stall: TEXT    never finishes the answer
     Request:       answers with the request that it received
+    Hold: TEXT     pauses after its first word until POST /release
+
+A message that has "Cite:" anywhere gets a short answer that cites the first source.
 """
 
 import contextlib
 import json
+import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 # Characters per streamed token: about the average of English text.
 TOKEN_CHARS = 4
+RELEASES = threading.Semaphore(0)
 
 
 class ScriptedModel(BaseHTTPRequestHandler):
@@ -23,6 +28,9 @@ class ScriptedModel(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps({"data": [{"id": "scripted", "max_model_len": 131072}]}).encode())
 
     def do_POST(self):
+        if self.path == "/release":
+            RELEASES.release()
+            return self.start("text/plain")
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.start("text/event-stream")
         count, finish = 0, "stop"
@@ -38,6 +46,11 @@ class ScriptedModel(BaseHTTPRequestHandler):
         last = request["messages"][-1]
         text = f"The result is {last['content']}." if last["role"] == "tool" else last["content"]
         command, _, rest = text.partition(":")
+        if "Cite:" in text:
+            text = "It says so [1]."
+        if command == "Hold":
+            yield {"content": "Waiting here for a while, as a slow model would. "}
+            RELEASES.acquire()
         if command == "Call":
             function = {"name": rest.strip(), "arguments": '{"a":40,"b":2}'}
             yield {"tool_calls": [{"index": 0, "id": "call_1", "type": "function", "function": function}]}

@@ -50,6 +50,7 @@ const GUEST_PATHS: &[&str] = &[
     "/inference/generate",
     "/inference/models",
     "/inference/tier",
+    "/memory/extract",
     "/metrics",
     "/models",
     "/models/pulls/{id}",
@@ -62,6 +63,7 @@ const GUEST_PATHS: &[&str] = &[
     "/pci/gates/check",
     "/session",
     "/status",
+    "/streams/{id}",
     "/why",
     "/ws",
 ];
@@ -78,7 +80,9 @@ const API_KEY_PATHS: &[&str] = &[
     "/key/usage",
     "/memory/documents",
     "/memory/documents/{name}",
+    "/memory/extract",
     "/memory/search",
+    "/memory/shares",
     "/pci/envelope/verify",
     "/pci/envelope/{id}",
     "/pci/envelope/{id}/attestation",
@@ -94,6 +98,7 @@ const API_KEY_PATHS: &[&str] = &[
     "/secrets",
     "/secrets/forget",
     "/session",
+    "/streams/{id}",
     "/ws",
 ];
 

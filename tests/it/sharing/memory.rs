@@ -3,6 +3,8 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_proof::question::Salt;
 
+mod retrieval;
+
 use super::*;
 use crate::live::programs::BIZRA;
 use crate::support::tiny_bert;
@@ -253,11 +255,9 @@ async fn retrieved_sources_follow_the_egress_rules_of_the_prompt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn models_are_used_as_they_are_installed_and_never_swapped_silently() {
+async fn models_are_used_as_they_are_installed() {
     let team = Team::start().await;
     let (owner, dir) = (&team.owner, team.dir.path());
-    let (status, error) = owner.post(DOCUMENTS, &json!({ "name": "a", "text": BOILER })).await;
-    assert!(status == 409 && error.to_string().contains("bizra models pull all-minilm"), "{error}");
     post_ok(owner, "/patterns", json!({ "content": BOILER })).await;
 
     tiny_bert::install(dir, "embedder");
@@ -294,12 +294,16 @@ async fn models_are_used_as_they_are_installed_and_never_swapped_silently() {
         "{search_scores:?} {rerank_scores:?}"
     );
 
-    assert_eq!(
-        owner.post("/models/remove", &json!({ "name": "embedder", "force": true })).await.0,
-        200
-    );
-    let (status, error) = owner.post(GENERATE, &json!({ "prompt": "When?", "memory": true })).await;
-    assert_eq!((status, &error["code"]), (409, &json!("EMBEDDING_MODEL_CHANGED")));
+    let rows: String = (400..460).map(|it| format!("{it},{}\n", it % 7)).collect();
+    add_document(owner, "orders.csv", &format!("id,n\n{rows}")).await;
+    for order in [403, 431, 459] {
+        let found =
+            post_ok(owner, "/memory/search", json!({ "query": format!("order {order}") })).await;
+        assert!(
+            found["sources"][0]["text"].as_str().unwrap().contains(&format!("\n{order},")),
+            "{found}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

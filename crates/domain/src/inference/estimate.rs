@@ -94,7 +94,7 @@ pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
 /// Estimates the tokens of a text, within 10 % of common tokenizers for English, code and JSON.
 ///
 /// Words take a token or two, digits and punctuation more, and a single space merges with the next word.
-pub(crate) fn estimate_text_tokens(text: &str) -> usize {
+pub fn estimate_text_tokens(text: &str) -> usize {
     /// Lookup table for token estimates, indexed by byte value: the byte's character class, and how many consecutive
     /// bytes of that class make one token.
     static CLASSES: LazyLock<[(u8, u32); 256]> = LazyLock::new(|| {

@@ -94,6 +94,9 @@ pub struct RawInferenceRequest {
     /// setting.
     #[serde(skip)]
     pub memory: Option<bool>,
+    /// Names of the client's documents from which passages are added to the prompt, even without `memory`.
+    #[serde(skip)]
+    pub documents: Vec<String>,
 
     /// Tools that the model may call.
     pub tools: Vec<Tool>,
@@ -478,6 +481,7 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             may_omit_images: false,
             never_external: request.never_external,
             memory: None,
+            documents: Vec::new(),
 
             tools: tools.map(|tools| tools.tools.clone()).unwrap_or_default(),
             tool_choice: if must_call { ToolChoice::Required } else { ToolChoice::Auto },

@@ -23,7 +23,8 @@ pub struct RecallQuery {
     /// Maximum number of results.
     pub limit: usize,
     similarity_min: f32,
-    filter: RecallFilter,
+    /// Restricts the patterns that are searched.
+    pub filter: RecallFilter,
 }
 
 /// Target of a similarity search.
@@ -47,21 +48,34 @@ pub struct RecallFilter {
     /// Restricts the search to the documents and patterns that this account may read. If `None`, all private documents
     /// are excluded.
     pub account: Option<MemoryAccessScope>,
-    /// If not empty, matches only the chunks of the documents with these names.
-    pub documents: Vec<String>,
+    /// Folders of other accounts that `account` may read.
+    pub shared_folders: Vec<DocumentId>,
+    /// If not empty, matches only the chunks of these documents. Otherwise matches no attachment of a conversation.
+    pub documents: Vec<DocumentId>,
 }
 
 impl RecallFilter {
-    /// Whether a pattern matches the filter.
-    pub fn matches(&self, pattern: &Pattern) -> bool {
-        let is_readable = match (&self.account, &pattern.document) {
-            (Some(account), Some(document)) => account.id == document.account,
+    /// Whether the account may read a pattern, or a chunk of `document`.
+    pub fn may_read(&self, document: Option<&DocumentId>) -> bool {
+        match (&self.account, document) {
+            (Some(account), Some(document)) => {
+                account.id == document.account
+                    || self.shared_folders.iter().any(|it| document.is_in(it))
+            }
             (Some(account), None) => account.can_read_patterns,
             (None, document) => document.is_none(),
+        }
+    }
+
+    /// Whether a pattern matches the filter.
+    pub fn matches(&self, pattern: &Pattern) -> bool {
+        let document = pattern.document.as_deref();
+        let is_wanted = || match self.documents.as_slice() {
+            [] => document.is_none_or(|it| it.attachment_name().is_none()),
+            documents => document.is_some_and(|it| documents.contains(it)),
         };
-        let is_named = |it: &Arc<DocumentId>| self.documents.contains(&it.name);
-        is_readable
-            && (self.documents.is_empty() || pattern.document.as_ref().is_some_and(is_named))
+        self.may_read(document)
+            && is_wanted()
             && self.is_elevated.is_none_or(|wanted| wanted == pattern.elevation.is_some())
             && self.source.as_ref().is_none_or(|source| *source == pattern.source)
             && pattern.tags.contains_all(&self.tags)
@@ -192,28 +206,27 @@ impl PatternTableSnapshot {
 
     /// Iterates over all patterns that are not chunks of documents.
     pub fn patterns(&self) -> impl Iterator<Item = &Arc<Pattern>> {
-        self.indexes
-            .iter()
-            .flat_map(|(_, index)| index.patterns())
-            .filter(|it| it.document.is_none())
+        self.patterns_and_chunks().filter(|it| it.document.is_none())
     }
 
-    /// Returns, for each embedder, one pattern that passes the filter of `query`.
-    pub fn one_pattern_per_embedder(&self, query: &RecallQuery) -> Vec<Arc<Pattern>> {
-        let indexes = self.indexes.iter();
-        indexes
-            .filter_map(|(_, it)| it.patterns().find(|it| query.filter.matches(it)))
-            .cloned()
-            .collect()
+    /// Iterates over all patterns and the chunks of all documents.
+    pub fn patterns_and_chunks(&self) -> impl Iterator<Item = &Arc<Pattern>> {
+        self.indexes.iter().flat_map(|(_, index)| index.patterns())
+    }
+
+    /// Returns the embedders of the patterns that pass `filter`.
+    pub fn embedders(&self, filter: &RecallFilter) -> Vec<Arc<EmbedderId>> {
+        let indexes = self.indexes.iter().filter(|it| it.1.patterns().any(|it| filter.matches(it)));
+        indexes.map(|it| Arc::clone(&it.0)).collect()
     }
 
     /// Iterates over the chunks of an account's documents.
-    pub(super) fn document_chunks_of_account(
+    fn document_chunks_of_account(
         &self,
         account: &str,
     ) -> impl Iterator<Item = (&DocumentId, &Pattern)> {
-        let all = self.indexes.iter().flat_map(|(_, index)| index.patterns());
-        all.filter_map(|it| Some((it.document.as_deref()?, &**it)))
+        self.patterns_and_chunks()
+            .filter_map(|it| Some((it.document.as_deref()?, &**it)))
             .filter(move |(it, _)| it.account == account)
     }
 
@@ -234,11 +247,13 @@ impl PatternTableSnapshot {
         by_name.into_values().collect()
     }
 
-    /// Returns the ids of the chunks of an account's document, in the order of its text.
-    pub fn document_chunk_ids(&self, account: &str, name: &str) -> Vec<PatternId> {
-        let chunks = self.document_chunks_of_account(account).filter(|(it, _)| it.name == name);
-        let by_sequence: BTreeMap<_, _> = chunks.map(|(_, it)| (it.sequence, it.id)).collect();
-        by_sequence.into_values().collect()
+    /// Returns the chunks of a document, in the order of its text; none if there is no such document.
+    pub fn document_chunks(&self, document: &DocumentId) -> Vec<Arc<Pattern>> {
+        let chunks =
+            self.patterns_and_chunks().filter(|it| it.document.as_deref() == Some(document));
+        let mut chunks = Vec::from_iter(chunks.cloned());
+        chunks.sort_unstable_by_key(|it| it.sequence);
+        chunks
     }
 
     /// Checks that storing `document` as `chunks` chunks stays within the account's quota (`account_chunks_max`) and

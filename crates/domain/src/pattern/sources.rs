@@ -24,9 +24,8 @@ pub const RERANK_CANDIDATES: usize = 16;
 /// Minimum number of chunks that the vector search and the keyword search each contribute to a ranking.
 pub const SEARCH_CANDIDATES: usize = 32;
 
-/// Minimum cosine similarity to the user's message for a stored passage to be added to the prompt. With
-/// all-MiniLM-L6-v2, unrelated texts score about 0.1.
-pub const SIMILARITY_MIN: f64 = 0.2;
+/// Number of passages that are added from named documents that do not fit whole.
+pub const SOURCES_PER_NAMED_SEARCH: usize = 8;
 
 /// Maximum number of retrieved passages in one prompt.
 const SOURCES_MAX: usize = 64;
@@ -56,6 +55,10 @@ pub struct RetrievedPassage {
     pub pattern: PatternId,
     /// Name of the document that the pattern is a chunk of.
     pub document: Option<String>,
+    /// Number of the page that the chunk is on, from 1.
+    pub page: Option<u32>,
+    /// Id of the account that shares the document, if it is not the caller's own.
+    pub shared_by: Option<String>,
     /// The reranker's score, or else that of the hybrid search, from 0 to 1. Higher is more relevant.
     pub score: f32,
     /// Text of the pattern.
@@ -64,12 +67,9 @@ pub struct RetrievedPassage {
 
 impl RetrievedPassage {
     fn render(&self) -> String {
-        format!(
-            "[{}] {}\n{}\n\n",
-            self.number,
-            self.document.as_deref().unwrap_or("Note"),
-            self.text
-        )
+        let name = self.document.as_deref().unwrap_or("Note");
+        let page = self.page.map(|it| format!(", page {it}")).unwrap_or_default();
+        format!("[{}] {name}{page}\n{}\n\n", self.number, self.text)
     }
 
     fn estimated_tokens(&self) -> usize {
@@ -82,6 +82,10 @@ impl RetrievedPassage {
 pub struct RetrievalQuery {
     /// Text to search for: the final part of the last user message.
     pub text: String,
+    /// Names of the caller's documents from which passages are added, whatever the text.
+    pub documents: Vec<String>,
+    /// Whether all that the caller may read is searched too.
+    pub searches_all: bool,
     /// One cache key per user message: the hash of the account and of all user messages up to that one. Other messages
     /// are left out, because clients edit them, for example by dropping reasoning.
     turn_keys: Vec<blake3::Hash>,
@@ -114,10 +118,23 @@ impl RetrievalQuery {
             text: last_message[last_message
                 .ceil_char_boundary(last_message.len().saturating_sub(QUERY_BYTES_MAX))..]
                 .to_owned(),
+            documents: Vec::new(),
+            searches_all: true,
             turn_keys,
             is_new_turn: request.task.prompt_role() == Role::User,
             tokens_max: free_tokens.min(context / 2).min(TOKENS_MAX),
         })
+    }
+
+    /// Whether that many passages may fit into the prompt. [`Self::fits`] needs their texts.
+    pub fn may_fit(&self, passages: usize) -> bool {
+        passages <= SOURCES_MAX
+    }
+
+    /// Whether all of `passages` fit into the prompt.
+    pub fn fits<'p>(&self, passages: impl Iterator<Item = &'p RetrievedPassage> + Clone) -> bool {
+        self.may_fit(passages.clone().count())
+            && passages.map(RetrievedPassage::estimated_tokens).sum::<usize>() <= self.tokens_max
     }
 }
 
@@ -144,11 +161,7 @@ impl RetrievedPromptContext {
             existing.iter().all(|existing| existing.text != it.text)
         };
         let fits = |existing: &[RetrievedPassage], added: &[&RetrievedPassage]| {
-            let tokens = existing
-                .iter()
-                .chain(added.iter().copied())
-                .map(RetrievedPassage::estimated_tokens);
-            existing.len() + added.len() <= SOURCES_MAX && tokens.sum::<usize>() <= query.tokens_max
+            query.fits(existing.iter().chain(added.iter().copied()))
         };
         // A match that can never fit is no reason to drop anything.
         let new = matches.iter().filter(|it| is_new(&self.sources, it) && fits(&[], &[it]));
@@ -257,6 +270,8 @@ mod tests {
             turn: 0,
             pattern: PatternId([id; 16]),
             document: None,
+            page: None,
+            shared_by: None,
             score: 0.5,
             text,
         }

@@ -1,19 +1,19 @@
-//! Adding documents, and recalling them as sources for a chat.
+//! Adding, reading and deleting documents.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bizra_documents::chunking::{Chunk, Splitter, page_marker};
+use bizra_domain::inference::estimate::estimate_text_tokens;
 use bizra_domain::ledger::{ANONYMOUS_CLIENT_ID, OWNER_ACCOUNT};
 use bizra_domain::pattern::document::{
-    DocumentId, DocumentSummary, MemoryAccessScope, TEXT_BYTES_MAX, chunk_bytes_max, split_document,
-};
-use bizra_domain::pattern::sources::{
-    RetrievalQuery, RetrievedPassage, RetrievedPromptContext, SOURCES_PER_TURN,
+    DocumentId, DocumentSelection, DocumentSummary, TEXT_BYTES_MAX, chunk_tags, no_embedder,
 };
 use bizra_domain::pattern::{
-    PatternError, PatternSubmitterName, PatternTags, StorePatternInput,
+    Pattern, PatternEmbedding, PatternError, PatternSubmitterName, StorePatternInput,
     normalize_unicode_and_line_ends,
 };
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::{PatternService, lock_ignoring_poison, map_store_error, unavailable_error};
@@ -24,12 +24,14 @@ use crate::messages::addr::{Addr, Reply};
 use crate::messages::backend::BackendMsg;
 use crate::messages::pattern_memory::{DocumentListing, DocumentProgress, PatternMemoryError};
 
+/// Maximum chunk size, in tokens. Longer chunks would mix topics and take up too much of the prompt.
+const CHUNK_TOKENS_MAX: usize = 256;
+
 /// Number of chunks per embedding request. Kept small, so that embedding a long document does not delay other users'
 /// searches.
 const CHUNKS_PER_BATCH: usize = 8;
 
-/// Dependencies and limits for embedding and searching uploaded documents. The default value has no embedding backend,
-/// so it rejects all uploads.
+/// Dependencies and limits for embedding and searching uploaded documents. The default value has no room for any.
 #[derive(Clone, Debug, Default)]
 pub struct DocumentIndexingDependencies {
     /// Backend of the node's own engines, which run the embedding and rerank models.
@@ -59,24 +61,29 @@ impl PatternService {
         };
         let _upload_guard = lock.lock().await;
         let encoders = self.installed_encoders().await?;
-        let embedder =
-            self.choose_embedder(&encoders).ok_or(PatternMemoryError::NoEmbeddingModel)?;
-        let bytes_max = chunk_bytes_max(embedder.model.context_length);
+        let embedder = self.choose_embedder(&encoders);
+        let splitter = choose_splitter(embedder, &text).await?;
         let (snapshot, document) = (self.snapshot.load_full(), Arc::new(document));
         let (document_id, chunks_max) =
             (Arc::clone(&document), self.deps.documents.account_chunks_max);
         let split = move || {
             let text = normalize_unicode_and_line_ends(text.trim_start_matches('\u{feff}'));
-            let chunks = split_document(&document_id.name, &text, bytes_max);
+            let chunks = splitter.split(&document_id.name, &text);
             // The quota is checked again when the document is stored. Failing early saves minutes of embedding.
             snapshot.check_document_quota(&document_id, chunks.len(), chunks_max)?;
             Ok(chunks)
         };
-        let texts = self.run_blocking_limited(split).await?;
-        let chunks =
-            embed_chunks(embedder, &document.name, &texts, &self.upload_permits, progress).await?;
+        let chunks = self.run_blocking_limited(split).await?;
+        let chunks = self.embed_chunks(embedder, &document.name, chunks, progress).await?;
         let (reply, result) = Reply::channel();
-        self.submit(PatternWriteJob::ReplaceDocument { document, chunks, chunks_max, reply }).await;
+        let job = PatternWriteJob::ReplaceDocument {
+            document,
+            chunks,
+            chunks_max,
+            original: None,
+            reply,
+        };
+        self.submit(job).await;
         result.await.map_err(unavailable_error)?
     }
 
@@ -86,55 +93,80 @@ impl PatternService {
         account: String,
     ) -> Result<DocumentListing, PatternMemoryError> {
         let (snapshot, encoders) = (self.snapshot.load_full(), self.installed_encoders().await?);
+        let (embedder, id) = (self.choose_embedder(&encoders), account.clone());
+        let documents = self.run_blocking_limited(move || Ok(snapshot.documents(&id))).await?;
         Ok(DocumentListing {
-            documents: self.run_blocking_limited(move || Ok(snapshot.documents(&account))).await?,
+            reindexing: embedder.and_then(|it| self.reindexing_progress(it, &account, &documents)),
+            shares: self.shares.load().iter().filter(|it| it.involves(&account)).cloned().collect(),
+            documents,
             chunks_max: self.deps.documents.account_chunks_max,
-            embedding_model: self.choose_embedder(&encoders).map(|it| it.model.name.clone()),
+            embedding_model: embedder.map(|it| it.model.name.clone()),
             rerank_model: encoders.reranker().map(|it| it.model.name.clone()),
         })
     }
 
-    /// Returns the chunks of a document in order, separated by blank lines; `None` if there is no such document.
+    /// Returns the chunks of a document in order, separated by blank lines and page markers; `None` if there is no such document.
     pub(crate) async fn read_document(
         &self,
-        account: String,
-        name: String,
+        document: DocumentId,
     ) -> Result<Option<String>, PatternMemoryError> {
-        let snapshot = self.snapshot.load_full();
-        let store = Arc::clone(&self.deps.store);
+        let chunks = self.read_chunks(document).await?;
+        let pages = chunks.chunk_by(|a, b| a.1.page == b.1.page).map(|chunks| {
+            let marker = chunks[0].1.page.map(|it| page_marker(it) + "\n").unwrap_or_default();
+            marker + &Vec::from_iter(chunks.iter().map(|it| it.1.text.as_str())).join("\n\n")
+        });
+        Ok((!chunks.is_empty()).then(|| Vec::from_iter(pages).join("\n\n")))
+    }
+
+    /// Returns the chunks of a document in order; none if there is no such document.
+    pub(super) async fn read_chunks(
+        &self,
+        document: DocumentId,
+    ) -> Result<Vec<(Arc<Pattern>, Chunk)>, PatternMemoryError> {
+        let (snapshot, store) = (self.snapshot.load_full(), Arc::clone(&self.deps.store));
         self.run_blocking_limited(move || {
-            let ids = snapshot.document_chunk_ids(&account, &name);
+            let patterns = snapshot.document_chunks(&document);
+            let ids = Vec::from_iter(patterns.iter().map(|it| it.id));
             let texts = store.pattern_texts(&ids).map_err(map_store_error)?;
-            let chunks: Option<Vec<String>> = texts.into_iter().collect();
-            let chunks = chunks
-                .ok_or_else(|| unavailable_error("the document changed while it was read"))?;
-            Ok((!chunks.is_empty()).then(|| chunks.join("\n\n")))
+            let chunks = patterns.into_iter().zip(texts).map(|(pattern, text)| {
+                let chunk = Chunk { text: text?, page: pattern.page() };
+                Some((pattern, chunk))
+            });
+            let chunks: Option<_> = chunks.collect();
+            chunks.ok_or_else(|| unavailable_error("the document changed while it was read"))
         })
         .await
     }
 
-    /// Deletes an account's document of this name, or all its documents, and returns the number of chunks deleted.
+    /// Deletes the selected documents, also from the keyword indexes, and returns the number of chunks deleted.
     pub(crate) async fn delete_documents(
         self: &Arc<Self>,
-        account: String,
-        name: Option<String>,
+        selection: DocumentSelection,
     ) -> Result<usize, PatternMemoryError> {
+        if let DocumentSelection::Account(account) = &selection {
+            self.end_shares_of(account).await?;
+        }
         let (reply, result) = Reply::channel();
-        self.submit(PatternWriteJob::ForgetDocuments { account: account.clone(), name, reply })
-            .await;
-        lock_ignoring_poison(&self.keyword_indexes).remove(&account);
-        result.await.map_err(unavailable_error)?
+        self.submit(PatternWriteJob::ForgetDocuments { selection: selection.clone(), reply }).await;
+        let chunks = result.await.map_err(unavailable_error)??;
+        if chunks > 0 {
+            self.remove_from_keyword_indexes(selection).await?;
+        }
+        Ok(chunks)
     }
 
-    /// Deletes the documents of removed accounts. Runs periodically, so that none are left behind on a replica, or by an
+    /// Deletes the documents and shares of removed accounts. Runs periodically, so that none are left behind on a replica, or by an
     /// upload that finishes after the removal.
     pub(crate) async fn delete_documents_of_removed_accounts(self: &Arc<Self>) {
-        let mut accounts: Vec<_> = self.snapshot.load().account_chunks.keys().cloned().collect();
+        let mut accounts = BTreeSet::from_iter(self.snapshot.load().account_chunks.keys().cloned());
+        for share in self.shares.load().iter() {
+            accounts.extend([share.folder.account.clone(), share.reader.clone()]);
+        }
         accounts.retain(|it| {
             self.deps.documents.accounts.lock_key_registry().is_id_of_removed_account(it)
         });
         for account in accounts {
-            match self.delete_documents(account.clone(), None).await {
+            match self.delete_documents(DocumentSelection::Account(account.clone())).await {
                 Ok(chunks) => info!(account, chunks, "deleted the documents of a removed account"),
                 Err(error) => {
                     warn!(account, %error, "failed to delete the documents of a removed account; will retry")
@@ -144,7 +176,7 @@ impl PatternService {
     }
 
     /// Moves the documents that earlier versions stored for local callers without a token to the owner, since guests have
-    /// no documents. Runs periodically, because it needs the embedding model and room in the owner's quota.
+    /// no documents. Runs periodically, because it needs room in the owner's quota.
     pub(crate) async fn move_guest_documents_to_owner(
         self: &Arc<Self>,
     ) -> Result<(), PatternMemoryError> {
@@ -164,93 +196,109 @@ impl PatternService {
         self: &Arc<Self>,
         name: String,
     ) -> Result<(), PatternMemoryError> {
-        let guest = || ANONYMOUS_CLIENT_ID.to_owned();
-        let Some(text) = self.read_document(guest(), name.clone()).await? else { return Ok(()) };
+        let original = DocumentId { account: ANONYMOUS_CLIENT_ID.to_owned(), name: name.clone() };
+        let Some(text) = self.read_document(original.clone()).await? else { return Ok(()) };
         let snapshot = self.snapshot.load_full();
         let mut names = (1..).map(|number| match number {
             1 => name.clone(),
             2 => format!("{name:.100} (guest)"),
             _ => format!("{name:.100} (guest {number})"),
         });
-        let new_name = names.find(|it| snapshot.document_chunk_ids(OWNER_ACCOUNT, it).is_empty());
-        let moved =
-            DocumentId { account: OWNER_ACCOUNT.to_owned(), name: new_name.unwrap_or_default() };
+        let owned = |name| DocumentId { account: OWNER_ACCOUNT.to_owned(), name };
+        let moved = names
+            .find_map(|it| Some(owned(it)).filter(|it| snapshot.document_chunks(it).is_empty()));
+        let Some(moved) = moved else { return Ok(()) };
         self.add_document(moved, text.into(), &watch::Sender::default()).await?;
-        self.delete_documents(guest(), Some(name)).await?;
+        self.delete_documents(DocumentSelection::One(original)).await?;
         warn!(
             "a document that was uploaded without a credential now belongs to the owner; review it in the web UI"
         );
         Ok(())
     }
 
-    /// Selects the passages to insert into a chat prompt (retrieval-augmented generation): those retrieved for earlier
-    /// turns, plus the search results for the last user message.
-    pub(crate) async fn retrieve_prompt_context(
-        self: &Arc<Self>,
-        account: MemoryAccessScope,
-        query: &RetrievalQuery,
-    ) -> Result<RetrievedPromptContext, PatternMemoryError> {
-        let (mut context, needs_search) =
-            lock_ignoring_poison(&self.retrieval_history).previously_retrieved_context(query);
-        let ids: Vec<_> = context.sources.iter().map(|it| it.pattern).collect();
-        let texts = self.deps.store.run_blocking(move |store| store.pattern_texts(&ids)).await;
-        // A pattern that was deleted meanwhile has no text.
-        let earlier = context.sources.drain(..).zip(texts.map_err(map_store_error)?);
-        context.sources =
-            earlier.filter_map(|(it, text)| Some(RetrievedPassage { text: text?, ..it })).collect();
-        if needs_search {
-            let search_result =
-                self.search_passages(account, &query.text, SOURCES_PER_TURN).await?;
-            context.extend(query, search_result.sources);
-            lock_ignoring_poison(&self.retrieval_history).record(query, context.clone());
+    /// Embeds the chunks of the document `name` in order, or marks them as having no embedder. A chunk that exceeds the model's
+    /// context window is split and retried.
+    pub(super) async fn embed_chunks(
+        &self,
+        embedder: Option<&InstalledEncoder>,
+        name: &str,
+        chunks: Vec<Chunk>,
+        progress: &watch::Sender<DocumentProgress>,
+    ) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
+        let source = PatternSubmitterName::new("document")?;
+        let to_input = |chunk: &Chunk, embedding| {
+            StorePatternInput::new(
+                &chunk.text,
+                chunk_tags(chunk.page),
+                source.clone(),
+                Some(embedding),
+            )
+        };
+        let Some(embedder) = embedder else {
+            let none = PatternEmbedding::new(no_embedder(), &[1.0])?;
+            return chunks.iter().map(|it| Ok(to_input(it, none.clone())?)).collect();
+        };
+        let mut inputs = Vec::with_capacity(chunks.len());
+        // A stack, with the next batch on top.
+        let mut batches =
+            Vec::from_iter(chunks.chunks(CHUNKS_PER_BATCH).rev().map(<[Chunk]>::to_vec));
+        let mut chunks = chunks.len();
+        while let Some(mut batch) = batches.pop() {
+            progress.send_replace(DocumentProgress { embedded: inputs.len(), chunks });
+            let _permit = self.upload_permits.acquire().await;
+            let texts = batch.iter().map(|it| it.text.clone()).collect();
+            match (embedder.embed(texts, false).await?, batch.as_slice()) {
+                (Some(embeddings), _) => {
+                    self.record_embedder(embeddings.first());
+                    for (chunk, embedding) in batch.iter().zip(embeddings) {
+                        inputs.push(to_input(chunk, embedding)?);
+                    }
+                }
+                (None, [Chunk { text, page }]) => {
+                    let splitter =
+                        Splitter { tokens_max: text.len() * 2 / 3, count_tokens: str::len };
+                    let parts = splitter.split(name, text).into_iter();
+                    let parts = Vec::from_iter(parts.map(|it| Chunk { page: *page, ..it }));
+                    if parts.iter().all(|it| it.text.len() >= text.len()) {
+                        return Err(embedder.model_error(
+                            "its context window is too small for even one character",
+                        ));
+                    }
+                    chunks += parts.len() - 1;
+                    batches.push(parts);
+                }
+                (None, _) => {
+                    let second_half = batch.split_off(batch.len() / 2);
+                    batches.extend([second_half, batch]);
+                }
+            }
         }
-        Ok(context)
+        progress.send_replace(DocumentProgress { embedded: chunks, chunks });
+        Ok(inputs)
     }
 }
 
-/// Embeds the chunks of a document, in order. A chunk that exceeds the model's context window is split and retried.
-async fn embed_chunks(
-    embedder: &InstalledEncoder,
-    name: &str,
-    texts: &[String],
-    concurrency_limit: &Semaphore,
-    progress: &watch::Sender<DocumentProgress>,
-) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
-    let source = PatternSubmitterName::new("document")?;
-    let mut inputs = Vec::with_capacity(texts.len());
-    // A stack, with the next batch on top.
-    let mut batches: Vec<_> =
-        texts.chunks(CHUNKS_PER_BATCH).rev().map(<[String]>::to_vec).collect();
-    let mut chunks = texts.len();
-    while let Some(mut batch) = batches.pop() {
-        progress.send_replace(DocumentProgress { embedded: inputs.len(), chunks });
-        let _permit = concurrency_limit.acquire().await;
-        match (embedder.embed(batch.clone(), false).await?, batch.as_slice()) {
-            (Some(embeddings), _) => {
-                for (text, embedding) in batch.iter().zip(embeddings) {
-                    inputs.push(StorePatternInput::new(
-                        text,
-                        PatternTags::default(),
-                        source.clone(),
-                        Some(embedding),
-                    )?);
-                }
-            }
-            (None, [text]) => {
-                let parts = split_document(name, text, text.len() * 2 / 3);
-                if parts.len() < 2 {
-                    return Err(embedder
-                        .model_error("its context window is too small for even one character"));
-                }
-                chunks += parts.len() - 1;
-                batches.push(parts);
-            }
-            (None, _) => {
-                let second_half = batch.split_off(batch.len() / 2);
-                batches.extend([second_half, batch]);
-            }
-        }
-    }
-    progress.send_replace(DocumentProgress { embedded: chunks, chunks });
-    Ok(inputs)
+/// Returns a splitter for chunks that fill most of `embedder`'s context window, or of [`CHUNK_TOKENS_MAX`].
+///
+/// Only the engine has the model's tokenizer, so tokens are estimated, and the estimate is scaled by the model's count for a
+/// sample. A multilingual model needs a third of the tokens of an English one for Arabic.
+async fn choose_splitter(
+    embedder: Option<&InstalledEncoder>,
+    text: &str,
+) -> Result<Splitter, PatternMemoryError> {
+    let window = embedder.and_then(|it| it.model.context_length).unwrap_or(usize::MAX);
+    // The eighth is for special tokens, and for chunks that are denser than the sample.
+    let tokens_max = window.min(CHUNK_TOKENS_MAX) * 7 / 8;
+    let splitter = Splitter { tokens_max, count_tokens: estimate_text_tokens };
+    let middle = &text[text.floor_char_boundary(text.len() / 2)..];
+    let sample = &middle[..middle.floor_char_boundary(2 * tokens_max)];
+    let Some(embedder) =
+        embedder.filter(|_| text.len() > 8 * tokens_max && !sample.trim().is_empty())
+    else {
+        return Ok(splitter);
+    };
+    let counted = embedder.count_tokens(sample.to_owned()).await?;
+    let scaled =
+        (tokens_max * estimate_text_tokens(sample)).checked_div(counted).unwrap_or(tokens_max);
+    Ok(Splitter { tokens_max: scaled.clamp(tokens_max / 2, 3 * tokens_max), ..splitter })
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::PatternTable;
-use crate::pattern::document::{DocumentId, DocumentSummary};
+use crate::pattern::document::{DocumentId, DocumentSelection, DocumentSummary};
 use crate::pattern::{PatternError, StorePatternInput};
 
 impl PatternTable {
@@ -32,7 +32,7 @@ impl PatternTable {
         }
         // The last step that can fail.
         self.find_or_create_index(embedder)?;
-        self.remove_documents(&document.account, Some(&document.name));
+        self.remove_documents(&DocumentSelection::One((**document).clone()));
         let (name, embedder) = (document.name.clone(), Arc::clone(embedder));
         let mut summary =
             DocumentSummary { name, chunks: 0, bytes: 0, embedder, added_at_ms: now_ms };
@@ -46,13 +46,12 @@ impl PatternTable {
         Ok(summary)
     }
 
-    /// Removes an account's document of this name, or all its documents, and returns the number of chunks removed.
-    pub fn remove_documents(&mut self, account: &str, name: Option<&str>) -> usize {
-        let chunks = self
-            .state
-            .document_chunks_of_account(account)
-            .filter(|(it, _)| name.is_none_or(|name| it.name == name));
-        let ids: Vec<_> = chunks.map(|(_, chunk)| chunk.id).collect();
+    /// Removes the selected documents, and returns the number of chunks removed.
+    pub fn remove_documents(&mut self, selection: &DocumentSelection) -> usize {
+        let chunks = self.state.patterns_and_chunks();
+        let selected =
+            chunks.filter(|it| it.document.as_ref().is_some_and(|it| selection.contains(it)));
+        let ids: Vec<_> = selected.map(|it| it.id).collect();
         ids.into_iter().filter(|id| self.remove(*id).is_ok()).count()
     }
 }

@@ -14,7 +14,7 @@ const DISTINCT_BYTES_MIN: usize = 5;
 /// if it is a legacy one; `None` if `bytes` are not text.
 ///
 /// ```
-/// use bizra_documents::encoding::decode_text;
+/// use bizra_extract::encoding::decode_text;
 ///
 /// assert_eq!(decode_text(b"Tea,\xa35"), Some(("Tea,\u{a3}5".to_owned(), Some("windows-1252"))));
 /// ```
