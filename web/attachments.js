@@ -2,10 +2,10 @@
 //
 // A file is `{ id, name, text, tokens, warnings }`, and is saved in the message that it was attached to.
 import { html } from "./preact.js";
-import { randomId } from "./conversation.js";
+import { randomId, save } from "./conversation.js";
 import { Icon } from "./icons.js";
-import { addDocument, listDocuments, toBase64 } from "./memory.js";
-import { sendInteractive } from "./node.js";
+import { addDocument, explainSize, listDocuments, toBase64 } from "./memory.js";
+import { account, sendInteractive } from "./node.js";
 
 /** Context window assumed for a model that reports none, in tokens. */
 const CONTEXT_DEFAULT = 8192;
@@ -19,7 +19,7 @@ export const compact = new Intl.NumberFormat("en", { notation: "compact" });
 /** Resolves to the attachment for a `File`. Throws the node's reason if it has no text. */
 export async function readFile(file) {
   const name = file.name.toWellFormed().replace(/\p{Cc}/gu, " ");
-  const response = await sendInteractive("POST", "/api/v1/memory/extract", { name, data: await toBase64(file) });
+  const response = await sendInteractive("POST", "/api/v1/memory/extract", { name, data: await toBase64(file) }).catch(explainSize);
   return { id: randomId(), name, ...await response.json() };
 }
 
@@ -33,7 +33,9 @@ export async function filesThatDoNotFit(messages, model, signal) {
   const files = messages.flatMap((it) => it.files ?? []);
   if (files.length === 0) return [];
   const { models } = await (await sendInteractive("GET", "/api/v1/inference/models", undefined, signal)).json();
-  const candidates = models.filter((it) => (model === "auto" ? it.available && it.capabilities.includes("completion") : it.name === model));
+  const usable = models.filter((it) => it.available && it.capabilities.includes("completion"));
+  const own = usable.filter((it) => !it.external);
+  const candidates = model !== "auto" ? models.filter((it) => it.name === model) : own.length > 0 ? own : usable;
   const context = Math.max(0, ...candidates.map((it) => it.context_length ?? CONTEXT_DEFAULT)) || CONTEXT_DEFAULT;
   let room = CONTEXT_SHARE_MAX * context - messages.reduce((sum, it) => sum + it.text.length / TOKEN_CHARS, 0);
   return files.filter(({ tokens }) => {
@@ -47,13 +49,15 @@ export async function filesThatDoNotFit(messages, model, signal) {
 export async function storeForSearch(chat, files, onProgress, signal) {
   if (files.length === 0) return [];
   await chat.saved;
+  if (chat.get().saveError) await save(chat);
   const { id, revision, saveError } = chat.get();
-  // Nothing would ever delete the documents of a conversation that the node does not have.
-  if (revision === 0 || saveError) {
+  // The node deletes the documents of a conversation that it does not have.
+  if (saveError?.code === "CONVERSATIONS_DISABLED") {
     const reason = `${files[0].name} is too long for this model to read whole (about ${compact.format(files[0].tokens)} tokens).`;
-    const advice = "Long files are searched, but only in a saved chat. Sign in, or choose a model with a longer context.";
+    const advice = `Long files are searched, but only in a saved chat. ${account.get()?.savesChats ? "Choose" : "Sign in, or choose"} a model with a longer context.`;
     throw Object.assign(new Error(`${reason} ${advice}`), { code: "FILE_TOO_LONG" });
   }
+  if (revision === 0) throw new Error(`${files[0].name} can be searched once this chat is saved.`);
   const stored = new Set((await listDocuments(signal)).map((it) => it.name));
   const names = files.map((it) => `.chats/${id}/${it.id}/${[...it.name].slice(-120).join("")}`);
   for (const [index, { name, text }] of files.entries()) {

@@ -44,7 +44,8 @@ function ContextUse({ payload, models, chosen }) {
 export function Composer({ chat, models, payload }) {
   const { settings, running } = chat.get();
   const [images, setImages] = useState([]);
-  const [files, setFiles] = useState([]);
+  const files = chat.draftFiles.use();
+  const setFiles = (change) => chat.draftFiles.set(change(chat.draftFiles.get()));
   const [error, setError] = useState(null);
   const [showsSettings, setShowsSettings] = useState(false);
   const [textarea, filePicker] = [useRef(), useRef()];
@@ -90,7 +91,7 @@ export function Composer({ chat, models, payload }) {
     if (running || isReading || (!text && images.length + files.length === 0)) return;
     setDraft(textarea.current.value = "");
     setImages([]);
-    setFiles([]);
+    setFiles(() => []);
     setError(null);
     sendMessage(chat, { text, images: images.length > 0 ? images : undefined, files: files.length > 0 ? files : undefined });
   };
@@ -102,7 +103,7 @@ export function Composer({ chat, models, payload }) {
         <button type="button" aria-label="Remove this image" title="Remove" onClick=${() => setImages(images.toSpliced(index, 1))}><img src=${url} alt="" /></button>`)}
       </p>`}
       ${files.length > 0 && html`<p class="attached">${files.map((file) => html`<${FileChip} file=${file}>
-        <${IconButton} icon="close" label="Remove ${file.name}" onClick=${() => setFiles(files.filter((it) => it !== file))} />
+        <${IconButton} icon="close" label="Remove ${file.name}" onClick=${() => setFiles((last) => last.filter((it) => it !== file))} />
       <//>`)}</p>`}
       ${files.map((file) => html`<${Warnings} ...${file} />`)}
       <textarea key="text" ref=${textarea} rows="1" aria-label="Message" placeholder="Ask something" onPaste=${paste}

@@ -1,11 +1,11 @@
 // Conversations: their messages, and loading, saving and exporting them.
 //
-// A `chat` is a shared store of `{ id, revision, title, settings, messages, leaf }`, plus `isLoading`, `loadError`,
+// A `chat` is a shared store of `{ id, revision, title, settings, messages, leaf }`, plus `isLoading`, `loadCount`, `loadError`,
 // `savesPending`, `saveError`, `notice`, and while an answer is running its `AbortController` as `running`.
 //
 // Messages form a tree, so that an edit loses nothing: each has the index of its `parent`, and `leaf` is the index of the
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images` and `files`. An answer may have `reasoning`,
-// `calls`, `proof`, `error`, `isRejected`, `isRunning`, `wait`, `isStopped`, `isDisconnected` or the id of its unfinished `stream`. It has the `system`
+// `calls`, `proof`, `error`, `isRejected`, `isRunning`, `wait`, `isStopped`, and the id of its `stream`, which `isOpen` while more may come. It has the `system`
 // prompt, `tools`, `options` and `searched` files of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
 import { NodeError, account, sendInteractive, hasSignedOut, createStore } from "./node.js";
@@ -38,7 +38,7 @@ function create(state) {
   const settings = { model: localStorage.getItem(MODEL_STORAGE_KEY) ?? "auto" };
   const chat = createStore({ revision: 0, title: "", settings, messages: [], leaf: null, ...state });
   chats.add(chat);
-  return Object.assign(chat, { saved: Promise.resolve(), draft: "" });
+  return Object.assign(chat, { saved: Promise.resolve(), draft: "", draftFiles: createStore([]) });
 }
 
 const isBusy = (chat) => chat.get().running || chat.get().savesPending > 0;
@@ -53,11 +53,23 @@ export const hasFailedToSave = (chat) => Boolean(chat.get().saveError) && chat.g
 export const hasUnsavedWork = () => [...chats].some((chat) => {
   const { running, messages, leaf, savesPending, saveError } = chat.get();
   // The node finishes a saved answer by itself, but only this page runs tools.
-  const goesOn = messages[leaf]?.stream && !messages[leaf].tools && !saveError;
+  const goesOn = messages[leaf]?.isOpen && !messages[leaf].tools && !saveError;
   return (running && !goesOn) || savesPending > 0 || hasFailedToSave(chat);
 });
 
 addEventListener("beforeunload", (event) => !hasSignedOut && hasUnsavedWork() && event.preventDefault());
+
+/** Inverts `contentOf`. */
+function stateOf(content) {
+  const { settings, leaf } = content.metadata ?? {};
+  // Another client of the API may have saved a plain list, or a cycle.
+  const isTree = leaf != null && content.messages.every(({ parent }, index) => parent == null || parent < index);
+  const messages = content.messages.map(({ metadata, parent, ...message }, index) => (
+    { ...metadata, ...message, parent: isTree ? parent : index > 0 ? index - 1 : null }
+  ));
+  const last = messages.length > 0 ? messages.length - 1 : null;
+  return { title: content.title, messages, leaf: messages[leaf] ? leaf : last, ...settings && { settings } };
+}
 
 async function load(chat) {
   const before = chat.get();
@@ -65,14 +77,7 @@ async function load(chat) {
     const { revision, content } = await (await sendInteractive("GET", pathOf(before.id))).json();
     // Keep edits made during the request. The next save detects any conflict.
     if (chat.get() !== before || revision === before.revision) return;
-    const { settings = before.settings, leaf } = content.metadata ?? {};
-    // Another client of the API may have saved a plain list, or a cycle.
-    const isTree = leaf != null && content.messages.every(({ parent }, index) => parent == null || parent < index);
-    const messages = content.messages.map(({ metadata, parent, ...message }, index) => (
-      { ...metadata, ...message, parent: isTree ? parent : index > 0 ? index - 1 : null }
-    ));
-    const last = messages.length > 0 ? messages.length - 1 : null;
-    chat.set({ id: before.id, revision, title: content.title, settings, messages, leaf: messages[leaf] ? leaf : last });
+    chat.set({ id: before.id, revision, settings: before.settings, ...stateOf(content), loadCount: (before.loadCount ?? 0) + 1 });
   } catch (error) {
     const isGone = error.status === 404 && chat.get() === before;
     if (before.isLoading || isGone) update(chat, { isLoading: false, loadError: error, title: "", messages: [], leaf: null });
@@ -93,7 +98,7 @@ function find(id) {
 /** Opens the conversation `id`: an empty one for "new", and the previous one for no id. */
 export function openChat(id) {
   lastOpened = id && id !== "new" ? find(id) : (!id && lastOpened) || create({ id: randomId() });
-  for (const chat of chats) if (chat !== lastOpened && isSettled(chat) && !(chat.draft && chat.get().revision > 0)) chats.delete(chat);
+  for (const chat of chats) if (chat !== lastOpened && isSettled(chat) && !((chat.draft || chat.draftFiles.get().length > 0) && chat.get().revision > 0)) chats.delete(chat);
   return lastOpened;
 }
 
@@ -110,15 +115,20 @@ function contentOf({ title, settings, messages, leaf }) {
   return { title, messages: messages.map(stored), metadata: { settings, leaf } };
 }
 
-/** Prepares `chat`, which was changed elsewhere, for saving as a copy. Throws if it was deleted: only the user may undo that. */
+/** Prepares `chat`, which was changed elsewhere, for saving: as a copy, unless the other version only goes further. Throws if it was deleted: only the user may undo that. */
 async function detach(chat) {
   const response = await sendInteractive("GET", pathOf(chat.get().id)).catch((error) => {
     throw error.status === 404 ? new NodeError(404, { error: "This conversation was deleted elsewhere.", code: "CONVERSATION_DELETED" }) : error;
   });
   const { content, revision } = await response.json();
-  // Two pages that follow the same answer both save it.
-  const outline = ({ title, messages }) => JSON.stringify([title, messages.map((it) => [it.text, it.envelope_id ?? null])]);
-  if (outline(content) === outline(chat.get())) return update(chat, { revision });
+  const [ours, theirs] = [chat.get(), stateOf(content)];
+  // Several pages may follow one answer, and each saves how far it got. One that has none of its own yields to the stored one.
+  const isCovered = (mine, other) => other?.role === mine.role && (other.parent ?? null) === (mine.parent ?? null) && (
+    mine.role === "assistant" && !mine.envelope_id ? Boolean(mine.stream) && mine.stream === other.stream
+      : other.text === mine.text && (other.envelope_id ?? null) === (mine.envelope_id ?? null));
+  if (!ours.running && ours.title === theirs.title && ours.messages.every((it, at) => isCovered(it, theirs.messages[at]))) {
+    return update(chat, { revision, messages: theirs.messages, leaf: theirs.leaf, loadCount: (ours.loadCount ?? 0) + 1 });
+  }
   const erased = new Set(content.messages.filter((it) => it.envelope_id && !it.text && !it.metadata).map((it) => it.envelope_id));
   const messages = chat.get().messages.map((it) => (erased.has(it.envelope_id) ? { role: it.role, text: "", parent: it.parent, envelope_id: it.envelope_id } : it));
   update(chat, { id: randomId(), revision: 0, messages, notice: "This conversation was changed elsewhere, so your version was saved as a copy." });

@@ -1,17 +1,19 @@
 // Generates the answers of a conversation, and runs the tools that the model calls.
 import { filesThatDoNotFit, promptText, storeForSearch } from "./attachments.js";
-import { append, branch, changeMessage, hasFailedToSave, randomId, save, update, usesMemory } from "./conversation.js";
+import { append, branch, changeMessage, randomId, save, update, usesMemory } from "./conversation.js";
 import { NodeError, send, sendInteractive, readSseEvents } from "./node.js";
 
 /** Maximum rounds of tool calls per question. After that, the model must answer without tools. */
 const TOOL_ROUNDS_MAX = 8;
 /** Interval at which streamed text is shown. */
 const UPDATE_INTERVAL_MS = 30;
+const TOO_LONG_CODES = ["context_length_exceeded", "PROMPT_TOO_LONG", "BODY_TOO_LARGE"];
 /** Codes of the errors that the content of a message causes, and would cause again. */
-const REJECTION_CODES = ["CONSTITUTION_VIOLATION", "context_length_exceeded", "PROMPT_TOO_LONG", "BODY_TOO_LARGE", "FILE_TOO_LONG"];
+const REJECTION_CODES = [...TOO_LONG_CODES, "CONSTITUTION_VIOLATION", "FILE_TOO_LONG", "DOCUMENTS_FULL"];
 /** Attempts in a row to reach the node again during an answer, and the delay between them. */
 const RECONNECTS_MAX = 20;
 const RECONNECT_DELAY_MS = 1500;
+const CONNECTION_LOST = "The connection to the node was lost.";
 
 /** Whether `error` is about the messages themselves, as is an image for a model without vision. */
 const isRejection = (error) => REJECTION_CODES.includes(error.code) || /^(messages|images)/.test(error.body?.error?.param ?? "");
@@ -66,16 +68,19 @@ const streamPath = (id) => `/api/v1/streams/${id}`;
 /** Cancels the generation of a stream, and frees its copy on the node. */
 const deleteStream = (id) => send("DELETE", streamPath(id)).catch(() => {});
 
-/** Requests the answer `at`. Files are searched if they do not fit, or if the model then finds that they do not. */
+/** Requests the answer `at`. Files are searched if they do not fit. While the model finds the prompt too long, so is the next largest. */
 async function complete(chat, at, signal) {
   const { settings, messages } = chat.get();
   const history = historyOf(messages, at);
   const files = history.flatMap((it) => it.files ?? []);
   const request = async (searched) => {
     const names = await storeForSearch(chat, searched, (wait) => changeMessage(chat, at, { wait }), signal);
-    const bizra = { memory: usesMemory(settings), documents: names.length > 0 ? names : undefined };
-    const stream = randomId();
-    changeMessage(chat, at, { wait: undefined, stream, searched: files.length > 0 ? searched.map((it) => it.id) : undefined, options: { model: settings.model, ...settings.sampling, bizra } });
+    // The message that the model gets has the text of its files, which is not what the user is looking for.
+    const question = history.findLast((it) => it.role === "user");
+    const bizra = { memory: usesMemory(settings), documents: names.length > 0 ? names : undefined, query: question?.files && question.text };
+    // The node deletes the streams of a conversation with it.
+    const stream = `${chat.get().id}.${randomId()}`;
+    changeMessage(chat, at, { wait: undefined, stream, isOpen: true, searched: files.length > 0 ? searched.map((it) => it.id) : undefined, options: { model: settings.model, ...settings.sampling, bizra } });
     save(chat);
     const body = { ...promptOf(chat.get().messages, at), stream: true };
     await follow(chat, at, sendInteractive("POST", "/v1/chat/completions", body, signal, { "x-bizra-stream-id": stream }), signal);
@@ -83,13 +88,15 @@ async function complete(chat, at, signal) {
   const previous = history.findLast((it) => it.options);
   const known = previous?.options.model === settings.model ? previous.searched ?? [] : [];
   const tooLong = await filesThatDoNotFit(history.map((it) => ({ ...it, files: it.files?.filter(({ id }) => !known.includes(id)) })), settings.model, signal);
-  const searched = files.filter((it) => known.includes(it.id) || tooLong.includes(it));
-  await request(searched).catch((error) => {
-    const isTooLong = isRejection(error) && !["CONSTITUTION_VIOLATION", "FILE_TOO_LONG"].includes(error.code);
-    if (!isTooLong || searched.length === files.length) throw error;
-    deleteStream(chat.get().messages[at].stream);
-    return request(files);
-  });
+  for (let searched = files.filter((it) => known.includes(it.id) || tooLong.includes(it)); ;) {
+    try {
+      return await request(searched);
+    } catch (error) {
+      const [largest] = files.filter((it) => !searched.includes(it)).sort((a, b) => b.tokens - a.tokens);
+      if (!largest || !TOO_LONG_CODES.includes(error.code)) throw error;
+      searched = [...searched, largest];
+    }
+  }
 }
 
 /** Reads the promised `response` into the answer `at`. The node goes on without us, so after a break it is read again. */
@@ -186,7 +193,7 @@ async function answerOnce(chat, parent, mayUseTools, signal) {
     showFailure(chat, at, error, signal);
     return false;
   } finally {
-    changeMessage(chat, at, { isRunning: false, wait: undefined });
+    endAnswer(chat, at);
   }
 }
 
@@ -195,36 +202,36 @@ function showFailure(chat, at, error, signal) {
   if (signal.aborted) changeMessage(chat, at, { isStopped: true });
   // The gates check the complete answer, so rejected text has already been streamed. Remove it.
   else if (error.code === "CONSTITUTION_VIOLATION") changeMessage(chat, at, { text: "", reasoning: undefined, error: `The gates refused this: ${error.message}` });
-  else if (error.code === "STREAM_UNKNOWN") changeMessage(chat, at, { error: "The answer was interrupted, and the node no longer has it." });
-  else if (isDisconnect(error)) changeMessage(chat, at, { isDisconnected: true, error: "The connection to the node was lost." });
+  else if (error.code === "STREAM_UNKNOWN") changeMessage(chat, at, { error: "The answer was interrupted. If the node finished it, it is under Proofs." });
+  else if (isDisconnect(error)) changeMessage(chat, at, { error: CONNECTION_LOST });
   else changeMessage(chat, at, { error: error.message });
 }
 
-/** Saves the answers that have ended, and deletes their streams. One whose connection was lost is resumed when it is next opened. */
-function finish(chat) {
-  const ended = [...chat.get().messages.entries()].filter(([, it]) => it.stream && !it.isDisconnected);
-  for (const [at] of ended) changeMessage(chat, at, { stream: undefined });
-  update(chat, { running: null });
-  const saved = save(chat);
-  // A stopped answer must stop at once, but a finished one is safe only once it is saved.
-  for (const [, { stream, proof }] of ended) (proof ? saved : Promise.resolve()).then(() => (proof && hasFailedToSave(chat)) || deleteStream(stream));
+/** Marks the answer `at` as no longer running. It stays open only if the connection was lost. */
+function endAnswer(chat, at) {
+  const { stream, isStopped, error } = chat.get().messages[at];
+  changeMessage(chat, at, { isRunning: false, wait: undefined, isOpen: (stream && error === CONNECTION_LOST) || undefined });
+  // Otherwise the node keeps it for the user's other devices.
+  if (stream && (isStopped || chat.get().revision === 0)) deleteStream(stream);
 }
 
-/** Follows an answer that was running when `chat` was last saved. Its tool calls are not run: another page may be doing that. */
+/**
+ * Follows an answer that another page started, or whose connection was lost. Its tool calls are not run: that page may be doing it.
+ * An answer that the conversation has gone on from is left as it is, since the later proofs cover its text.
+ */
 export async function resumeAnswer(chat) {
-  const { messages } = chat.get();
-  const at = messages.findLastIndex((it) => it.stream && !it.proof && (it.isStopped || it.isDisconnected));
-  if (at < 0 || chat.get().running) return;
+  const { messages, leaf: at } = chat.get();
+  if (!messages[at]?.isOpen || chat.get().running || messages.some((it) => it.parent === at)) return;
   const running = new AbortController();
   update(chat, { running });
-  changeMessage(chat, at, { isRunning: true, isStopped: undefined, isDisconnected: undefined, error: undefined });
+  changeMessage(chat, at, { isRunning: true, isStopped: undefined, error: undefined });
   const response = send("GET", streamPath(messages[at].stream), undefined, running.signal);
   await follow(chat, at, response, running.signal).catch((error) => showFailure(chat, at, error, running.signal));
-  changeMessage(chat, at, { isRunning: false, wait: undefined });
+  endAnswer(chat, at);
+  update(chat, { running: null });
   const { proof, calls } = chat.get().messages[at];
   // Otherwise the page that started it may be saving another outcome.
-  if (running.signal.aborted || (proof && !calls)) finish(chat);
-  else update(chat, { running: null });
+  if (running.signal.aborted || (proof && !calls)) save(chat);
 }
 
 /** Answers the user's message `at`. An earlier answer to it is kept as another version. */
@@ -235,7 +242,8 @@ export async function generateAnswer(chat, at) {
   for (let round = 0, parent = at; await answerOnce(chat, parent, round < TOOL_ROUNDS_MAX, running.signal); round += 1) {
     parent = chat.get().leaf;
   }
-  finish(chat);
+  update(chat, { running: null });
+  save(chat);
 }
 
 /** Adds a message of the user after the message `parent`, and answers it. */

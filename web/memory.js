@@ -29,11 +29,14 @@ export const toBase64 = (file) => new Promise((resolve, reject) => {
   reader.readAsDataURL(file);
 });
 
+/** Rethrows `error`, in the user's terms if a file was too large. */
+export const explainSize = (error) => Promise.reject(error.status === 413 ? new Error("the file is larger than this node accepts") : error);
+
 export const listDocuments = async (signal) => (await (await sendInteractive("GET", DOCUMENTS, undefined, signal)).json()).documents;
 
 /** Stores `{ name, text }` or `{ name, data }`, and resolves to the document. `onProgress` gets `{ embedded, chunks }`. */
 export async function addDocument(document, onProgress, signal) {
-  const response = await sendInteractive("POST", DOCUMENTS, { ...document, stream: true }, signal);
+  const response = await sendInteractive("POST", DOCUMENTS, { ...document, stream: true }, signal).catch(explainSize);
   for await (const event of readSseEvents(response)) {
     if (event.error) throw new NodeError(response.status, event);
     if (event.name) return event;
@@ -104,7 +107,7 @@ const Upload = ({ name, cancel, progress, error, warnings }) => html`<li class="
 function StoredDocument({ name, chunks, embedder, added_at: addedAt }) {
   const [error, setError] = useState(null);
   const [, chatId, fileName = name] = name.match(/^\.chats\/([\w-]+)\/.*\/(.*)$/) ?? [];
-  const remove = () => confirm(`Delete ${fileName}? Conversations keep the passages that their answers used.`) &&
+  const remove = () => confirm(`Delete ${fileName}? ${chatId ? "Its text stays in its chat until you delete that." : "Conversations keep the passages that their answers used."}`) &&
     sendInteractive("DELETE", `${DOCUMENTS}/${encodeURIComponent(name)}`).then(changed, setError);
   return html`<li class="row">
     <div>

@@ -146,6 +146,7 @@ const CopyButton = ({ text }) => text && html`<${IconButton} icon="copy" label="
 
 function Editor({ chat, message: { text, images, files, parent }, close }) {
   const textarea = useRef();
+  const [kept, setKept] = useState(files ?? []);
   // `useEffect` runs after the next frame, and would overwrite what was typed by then.
   useLayoutEffect(() => {
     textarea.current.value = text;
@@ -153,12 +154,15 @@ function Editor({ chat, message: { text, images, files, parent }, close }) {
   }, []);
   const submit = (event) => {
     event.preventDefault();
-    if (!textarea.current.value.trim() || chat.get().running) return;
-    sendMessage(chat, { text: textarea.current.value.trim(), images, files, parent });
+    if (!(textarea.current.value.trim() || kept.length > 0) || chat.get().running) return;
+    sendMessage(chat, { text: textarea.current.value.trim(), images, files: kept.length > 0 ? kept : undefined, parent });
     close();
   };
   const onKeyDown = (event) => (event.key === "Escape" ? close() : isSendKey(event) && submit(event));
   return html`<form class="editor" onSubmit=${submit}>
+    ${kept.length > 0 && html`<p class="attached">${kept.map((file) => html`<${FileChip} file=${file}>
+      <${IconButton} icon="close" label="Remove ${file.name}" onClick=${() => setKept(kept.filter((it) => it !== file))} />
+    <//>`)}</p>`}
     <textarea ref=${textarea} aria-label="Edited text" dir=${direction(text)} onKeyDown=${onKeyDown}></textarea>
     <p class="actions"><button type="button" onClick=${close}>Cancel</button><button class="main">Save and send</button></p>
   </form>`;
@@ -210,6 +214,7 @@ function Answer(props) {
     ${!error && html`<${FileUse} chat=${chat} at=${at} />`}
     ${proof?.memory && !calls && html`<${Sources} chat=${chat} at=${at} sources=${proof.memory.sources} text=${text} />`}
     ${error && html`<p class="problem" role="alert">${error}</p>`}
+    ${message.isRejected && html`<p class="quiet">The message above is left out of the rest of this chat.</p>`}
     ${note && html`<p class="quiet">${note}</p>`}
     ${!isRunning && html`<div class="answer-footer">
       ${proof && html`<${Proof} chat=${chat} at=${at} message=${message} />`}

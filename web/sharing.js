@@ -22,11 +22,12 @@ export function Sharing({ documents, shares, onChange }) {
     reader.value = "";
   });
   const choices = mayChange ? shareable(documents) : [];
-  const row = ({ folder, from, to, accepted }) => html`<li class="row" key=${[folder, from, to].join("\n")}>
+  const row = ({ folder, from, to, accepted, documents: names = [] }) => html`<li class="row" key=${[folder, from, to].join("\n")}>
     <div>
       <strong dir="auto">${folder}</strong>
       <p class="quiet">${from === name ? (accepted ? `Shared with ${to}` : `Offered to ${to}, who has not accepted yet`)
         : accepted ? `From ${from}` : `${from} offers this. If you accept, what ${from} puts there can enter your chats.`}</p>
+      ${from !== name && html`<details><summary class="quiet">Documents</summary><p class="quiet" dir="auto">${names.join(", ") || "None"}</p></details>`}
     </div>
     ${mayChange && html`<div class="actions">
       ${from !== name && !accepted && html`<${ActionButton} verb="Accept" subject=${folder} action=${() => change("accept", folder, from)} />`}

@@ -87,8 +87,12 @@ function Conversation({ chat, models, openList }) {
     if (isGone && !hasMessages && !isLoading) changeSettings(chat, { model: "auto" });
   }, [Boolean(models)]);
   useEffect(() => {
+    const controller = new AbortController();
+    const resume = () => document.hidden || resumeAnswer(chat);
+    for (const type of ["online", "visibilitychange"]) addEventListener(type, resume, { signal: controller.signal });
     resumeAnswer(chat);
-  }, [isLoading]);
+    return () => controller.abort();
+  }, [chat.get().loadCount]);
   const payload = messages[shown.findLast((at) => messages[at].proof)]?.proof.envelope.payload;
   return html`<div class="conversation" data-saved=${isSettled(chat)}>
     <div class="chat-bar">

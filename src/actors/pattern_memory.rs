@@ -18,7 +18,7 @@ use std::time::Duration;
 use bizra_domain::federation::{
     PatternProposal, ProposalDraft, ProposalId, ProposalOutcome, RecordedProposal,
 };
-use bizra_domain::pattern::document::{DocumentId, DocumentSelection};
+use bizra_domain::pattern::document::DocumentId;
 use bizra_domain::pattern::{
     BATCH_MAX, Pattern, PatternConsensusAcceptance, PatternError, PatternId, PatternWithContent,
 };
@@ -43,6 +43,9 @@ pub const NAME: &str = "pattern-memory";
 /// Interval at which the patterns' search hit counts are saved and pending consensus proposals are polled. A crash
 /// loses at most the hits of one interval.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Number of maintenance intervals between two searches for attachments whose conversation is gone.
+const TICKS_PER_SWEEP: usize = 12;
 
 /// Timeout for looking up a proposal's outcome in the consensus actor.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -156,14 +159,9 @@ impl Actor for PatternMemoryActor {
                 }),
             PatternMemoryMsg::ForgetDocuments { selection, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(service.delete_documents(selection).await.map(drop))
+                    reply.send(service.delete_documents(selection).await)
                 })
             }
-            PatternMemoryMsg::ForgetDocument { account, name, reply } => context
-                .spawn_uncancellable(async move {
-                    let selection = DocumentSelection::One(DocumentId { account, name });
-                    reply.send(service.delete_documents(selection).await)
-                }),
             PatternMemoryMsg::ChangeShare { folder, reader, change, reply } => context
                 .spawn_uncancellable(async move {
                     reply.send(service.change_share(folder, reader, change).await)
@@ -282,8 +280,13 @@ impl PatternMemoryActor {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut missing_since = HashMap::new();
         let mut has_warned = false;
-        loop {
+        for tick in (0..TICKS_PER_SWEEP).cycle() {
             ticks.tick().await;
+            if tick == 0
+                && let Err(error) = self.service.delete_orphaned_attachments().await
+            {
+                warn!(%error, "failed to delete the files of deleted conversations; will retry");
+            }
             self.service.flush_search_hit_counts().await;
             self.service.delete_documents_of_removed_accounts().await;
             if let Err(error) = self.service.move_guest_documents_to_owner().await

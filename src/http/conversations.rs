@@ -7,7 +7,7 @@ use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::conversations::{ConversationList, ConversationSummary, SavedConversation};
 use bizra_domain::conversation::ConversationError;
-use bizra_domain::pattern::document::{ATTACHMENT_FOLDER, DocumentId, DocumentSelection};
+use bizra_domain::pattern::document::{DocumentId, DocumentSelection};
 use hyper::StatusCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -135,7 +135,7 @@ async fn save_conversation(
     Ok(Json(app.handles.store.save_conversation(deadline, owners, id, conversation).await??))
 }
 
-/// Deletes a saved conversation, and the documents in its folder `.chats/{id}`.
+/// Deletes a saved conversation, the documents in its folder `.chats/{id}`, and the streams whose ids start with `{id}.`.
 ///
 /// The envelopes of its answers stay in the node's log until the owner erases them.
 #[utoipa::path(
@@ -156,7 +156,8 @@ async fn delete_conversation(
     let cached = ConversationsToErase::Account(app.handles.accounts.cache_salt(client));
     erase_prompt_cache(&app, deadline, cached).await?;
     for account in owners.iter().cloned() {
-        let attachments = DocumentId { account, name: format!("{ATTACHMENT_FOLDER}/{id}") };
+        app.resumable_streams().forget_conversation(&account, &id);
+        let attachments = DocumentId::attachment_folder(account, &id);
         app.handles
             .pattern_memory
             .forget_documents(deadline, DocumentSelection::Folder(attachments))

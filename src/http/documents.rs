@@ -64,7 +64,9 @@ impl ExtractedPdfTexts {
     /// Returns the text of each file that could be read, under its digest. A scanned PDF is an image, and has none.
     pub(super) fn into_readable_texts(self) -> Vec<(Digest, Arc<str>)> {
         let readable = |(digest, text): (Digest, PromptFileText)| match text {
-            Err(FileError::Content(ExtractError::NoTextLayer)) => Some((digest, Arc::default())),
+            Err(FileError::Content(ExtractError::NoTextLayer | ExtractError::Empty)) => {
+                Some((digest, Arc::default()))
+            }
             text => Some((digest, text.ok()?)),
         };
         self.0.into_iter().filter_map(readable).collect()

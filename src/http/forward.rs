@@ -249,11 +249,11 @@ pub(super) fn read_outline(
         if messages.iter().all(|it| it.text().trim().is_empty()) {
             messages.push(ChatMessage::user("[No text.]"));
         }
-        let BizraRequestExtensions { memory, documents, tier, .. } = extensions.unwrap_or_default();
+        let extensions = extensions.unwrap_or_default();
         let raw = RawInferenceRequest {
-            memory,
-            documents: documents.unwrap_or_default(),
-            tier,
+            memory: extensions.memory,
+            retrieval: extensions.retrieval(),
+            tier: extensions.tier,
             max_tokens,
             seed: request.field("seed").as_i64(),
             ..RawInferenceRequest::from_messages(messages).ok()?

@@ -11,7 +11,7 @@ use bizra_domain::inference::egress::CallerKey;
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceError, InferenceRequest, ModelLoadOptions};
-use bizra_domain::pattern::sources::RetrievedPromptContext;
+use bizra_domain::pattern::sources::{RetrievalOptions, RetrievedPromptContext};
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
@@ -162,8 +162,7 @@ pub(super) struct ValidatedGenerationRequest {
     /// The options around the request, whose `raw` is empty.
     options: ParsedGenerationRequest,
     wants_memory: Option<bool>,
-    /// Names of the documents to answer from.
-    documents: Vec<String>,
+    retrieval: RetrievalOptions,
     /// Whether the request names tools that the node runs.
     runs_tools: bool,
 }
@@ -281,14 +280,16 @@ impl GenerationRequestContext {
         &self,
         request: &mut InferenceRequest,
         wants_memory: Option<bool>,
-        documents: Vec<String>,
+        retrieval: RetrievalOptions,
         preference_subject: Option<(&'static str, String)>,
     ) -> Result<AppliedRequestChanges, ApiError> {
         let Self { app, client, deadline, .. } = self;
         let is_chat = request.kind() == InferenceRequestKind::Chat;
-        if (wants_memory == Some(true) || !documents.is_empty()) && !is_chat {
-            let error = "document retrieval (`bizra.memory`) is only supported in chat requests";
-            return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", "bizra.memory", error));
+        if (wants_memory == Some(true) || !retrieval.documents.is_empty()) && !is_chat {
+            let field = if wants_memory == Some(true) { "bizra.memory" } else { "bizra.documents" };
+            let error =
+                format!("document retrieval (`{field}`) is only supported in chat requests");
+            return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", field, error));
         }
         let (key_has_memory, key_has_preferences) = match client {
             ClientIdentity::Key(_) if is_chat => {
@@ -317,16 +318,16 @@ impl GenerationRequestContext {
             request.task_mut().set_system(system);
             request_changes.preferences = Some(applied);
         }
-        if uses_memory || !documents.is_empty() {
-            let retrieval = memory::add_retrieved_passages_to_chat(
+        if uses_memory || !retrieval.documents.is_empty() {
+            let passages = memory::add_retrieved_passages_to_chat(
                 app,
                 *deadline,
                 *client,
                 request,
                 uses_memory,
-                documents,
+                retrieval,
             );
-            request_changes.memory = Some(Box::pin(retrieval).await?);
+            request_changes.memory = Some(Box::pin(passages).await?);
         }
         Ok(request_changes)
     }
@@ -359,13 +360,13 @@ impl GenerationRequestContext {
         }
         let runs_tools =
             tool_loop::expand_server_side_tools(self, &mut raw, parsed.choice_count).await?;
-        let (wants_memory, documents) = (raw.memory, std::mem::take(&mut raw.documents));
+        let (wants_memory, retrieval) = (raw.memory, std::mem::take(&mut raw.retrieval));
         let request = Box::new(raw.validate(&self.app.limits.get().prompts)?);
         Ok(ValidatedGenerationRequest {
             request,
             options: parsed,
             wants_memory,
-            documents,
+            retrieval,
             runs_tools,
         })
     }
@@ -380,7 +381,7 @@ impl GenerationRequestContext {
             mut request,
             options,
             wants_memory,
-            documents,
+            retrieval,
             runs_tools,
         } = validated;
         let ParsedGenerationRequest {
@@ -397,7 +398,7 @@ impl GenerationRequestContext {
         request.client_program = self.client_program.take();
         let request_changes = AppliedRequestChanges {
             substitutions,
-            ..self.augment_prompt(&mut request, wants_memory, documents, preference_subject).await?
+            ..self.augment_prompt(&mut request, wants_memory, retrieval, preference_subject).await?
         };
         if runs_tools {
             return Box::pin(tool_loop::run_tool_call_loop(

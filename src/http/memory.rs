@@ -19,9 +19,10 @@ use bizra_domain::inference::route::find_model;
 use bizra_domain::ledger::{
     ApiKeyDenial, ApiKeyManagementError, OWNER_ACCOUNT, account_from_client_storage_id,
 };
-use bizra_domain::pattern::document::{DocumentId, MemoryAccessScope};
+use bizra_domain::pattern::document::{DocumentId, DocumentSelection, MemoryAccessScope};
 use bizra_domain::pattern::sources::{
-    RetrievalQuery, RetrievedPromptContext, SOURCES_PER_TURN, insert_retrieved_passages,
+    RetrievalOptions, RetrievalQuery, RetrievedPromptContext, SOURCES_PER_TURN,
+    insert_retrieved_passages,
 };
 use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternError, RECALL_MAX};
 use bizra_domain::rate::ClientIdentity;
@@ -46,13 +47,16 @@ use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutK
 use crate::http::stream::X_ACCEL_BUFFERING;
 use crate::messages::addr::Deadline;
 use crate::messages::ledger::UsageLedgerError;
-use crate::messages::pattern_memory::{DocumentProgress, PatternMemoryError, ShareChange};
+use crate::messages::pattern_memory::{DocumentProgress, ShareChange};
 
 /// URL path of the document upload endpoint. It has the same raised body size limit as the chat endpoints.
 pub(super) const DOCUMENTS_PATH: &str = "/api/v1/memory/documents";
 
 /// URL path of the endpoint that extracts text, with the same limit.
 pub(super) const EXTRACT_PATH: &str = "/api/v1/memory/extract";
+
+const _: () =
+    assert!(bizra_extract::TEXT_BYTES_MAX == bizra_domain::pattern::document::TEXT_BYTES_MAX);
 
 /// Maximum number of documents that a chat request names.
 const NAMED_DOCUMENTS_MAX: usize = 64;
@@ -139,7 +143,11 @@ async fn list_documents(
         reindexing: listing
             .reindexing
             .map(|it| DocumentProgressEvent { embedded: it.embedded, chunks: it.chunks }),
-        shares: listing.shares.into_iter().map(Into::into).collect(),
+        shares: listing
+            .shares
+            .into_iter()
+            .map(|(share, documents)| ShareResponse { documents, ..share.into() })
+            .collect(),
     }))
 }
 
@@ -351,8 +359,13 @@ async fn delete_document(
     name: Result<Path<String>, PathRejection>,
 ) -> Result<Json<DeleteDocumentResponse>, ApiError> {
     let Path(name) = name?;
-    match app.handles.pattern_memory.forget_document(deadline, account.id, name.clone()).await?? {
-        0 => Err(PatternMemoryError::UnknownDocument(name).into()),
+    let document = DocumentSelection::One(DocumentId { account: account.id, name: name.clone() });
+    match app.handles.pattern_memory.forget_documents(deadline, document).await?? {
+        0 => {
+            let error =
+                "you have no document of this name; to list them, run: bizra documents list";
+            Err(ApiError::new(StatusCode::NOT_FOUND, "DOCUMENT_UNKNOWN", error))
+        }
         chunks => Ok(Json(DeleteDocumentResponse { name, chunks })),
     }
 }
@@ -385,7 +398,7 @@ async fn search_memory(
     Ok(Json(MemorySearchResponse { sources, rerank_model: result.rerank_model }))
 }
 
-/// Retrieves passages from `documents` and, if `searches_all`, from all that the client may read, and inserts them into the chat
+/// Retrieves passages from the documents of `options` and, if `searches_all`, from all that the client may read, and inserts them into the chat
 /// messages.
 ///
 /// Runs before routing, so that gates, redaction, token budgets and backend restrictions apply to the passages too.
@@ -395,9 +408,9 @@ pub(super) async fn add_retrieved_passages_to_chat(
     client: ClientIdentity,
     request: &mut InferenceRequest,
     searches_all: bool,
-    documents: Vec<String>,
+    options: RetrievalOptions,
 ) -> Result<RetrievedPromptContext, ApiError> {
-    if documents.len() > NAMED_DOCUMENTS_MAX {
+    if options.documents.len() > NAMED_DOCUMENTS_MAX {
         let error = format!("a request can name {NAMED_DOCUMENTS_MAX} documents");
         return Err(bad_request_at_json_path("OUT_OF_RANGE", "bizra.documents", error));
     }
@@ -410,12 +423,15 @@ pub(super) async fn add_retrieved_passages_to_chat(
         Some(name) => find_model(&models, name),
         None => models.iter().filter(|it| !it.is_encoder()).min_by_key(|it| it.is_demo),
     };
-    let Some(mut query) =
-        RetrievalQuery::new(request, &account, model.and_then(|it| it.context_length))
-    else {
+    let Some(query) = RetrievalQuery::new(
+        request,
+        &account,
+        options,
+        searches_all,
+        model.and_then(|it| it.context_length),
+    ) else {
         return Ok(RetrievedPromptContext::default());
     };
-    (query.searches_all, query.documents) = (searches_all, documents);
     let context =
         app.handles.pattern_memory.choose_sources(deadline, account, Box::new(query)).await??;
     insert_retrieved_passages(request, &context.sources);

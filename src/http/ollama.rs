@@ -522,7 +522,7 @@ impl OllamaCommonRequestFields {
                 context_tokens,
             },
             memory: self.bizra.as_ref().and_then(|bizra| bizra.memory),
-            documents: self.bizra.and_then(|bizra| bizra.documents).unwrap_or_default(),
+            retrieval: self.bizra.map(|bizra| bizra.retrieval()).unwrap_or_default(),
             ..raw
         };
         if let Some(tokens) = options.remove("num_predict") {

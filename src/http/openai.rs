@@ -111,7 +111,7 @@ pub(super) async fn chat(
     stream: StreamName,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    stream.respond(complete_chat(generation, body)).await
+    stream.respond(body["stream"] == true, complete_chat(generation, body)).await
 }
 
 async fn complete_chat(

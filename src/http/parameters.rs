@@ -67,11 +67,7 @@ impl RequestParameters {
         let Self { known, extra } = self;
         Ok(RawInferenceRequest {
             memory: known.bizra.as_ref().and_then(|bizra| bizra.memory).or(raw.memory),
-            documents: known
-                .bizra
-                .as_ref()
-                .and_then(|it| it.documents.clone())
-                .unwrap_or(raw.documents),
+            retrieval: known.bizra.as_ref().map_or(raw.retrieval, |it| it.retrieval()),
             tier: known.bizra.and_then(|bizra| bizra.tier).or(raw.tier),
             max_tokens: merge_aliases(
                 ("max_tokens", known.max_tokens),

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use bizra_api::conversations::{ConversationContent, ConversationSummary};
 use bizra_api::envelope::EraseEnvelopesResponse;
 use bizra_api::ledger::{ApiKeyStatus, KeyUsageReport};
+use bizra_api::memory::ShareResponse;
 use bizra_api::preferences::UserPreferencesResponse;
 use bizra_domain::conversation::ConversationError;
 use bizra_domain::envelope_search::{EnvelopeSearch, SearchScope};
@@ -96,7 +97,7 @@ fn account_name(path: Result<Path<AccountPathParams>, PathRejection>) -> Result<
 /// Exports an account's data.
 ///
 /// Streams JSON Lines. The `type` of each record is `account`, `usage`, `preferences`, `conversation`, `document`,
-/// `envelope` or `end`. A download whose last record is not `end` is incomplete. The caller must be the node's owner, or
+/// `share`, `envelope` or `end`. A download whose last record is not `end` is incomplete. The caller must be the node's owner, or
 /// have a key of this account that has no limits of its own.
 #[utoipa::path(
     get,
@@ -156,6 +157,7 @@ enum ExportRecord {
     Preferences(UserPreferencesResponse),
     Conversation { id: String, updated_ms: i64, content: ConversationContent },
     Document { name: String, added_ms: i64, text: String },
+    Share(ShareResponse),
     Envelope { bundle: Box<ProofBundle>, salt: Option<Salt> },
     Request(Box<RequestRecord>),
     End { records: u64 },
@@ -170,6 +172,7 @@ enum ExportStep {
     Conversation(ConversationSummary),
     ListDocuments,
     Document(DocumentSummary),
+    Share(ShareResponse),
     ListEnvelopes { before: u64 },
     Envelope { id: String },
     ListRequests { before: Option<u64> },
@@ -240,6 +243,9 @@ impl Export {
             }
             ExportStep::ListDocuments => {
                 let listing = handles.pattern_memory.list_documents(deadline, owner).await??;
+                self.pending.extend(
+                    listing.shares.into_iter().rev().map(|it| ExportStep::Share(it.0.into())),
+                );
                 self.pending.extend(listing.documents.into_iter().rev().map(ExportStep::Document));
                 None
             }
@@ -248,6 +254,7 @@ impl Export {
                     handles.pattern_memory.read_document(deadline, owner, name.clone()).await??;
                 text.map(|text| ExportRecord::Document { name, added_ms: added_at_ms, text })
             }
+            ExportStep::Share(share) => Some(ExportRecord::Share(share)),
             ExportStep::ListEnvelopes { before } => {
                 let search = EnvelopeSearch {
                     scope: SearchScope::Client(owner),

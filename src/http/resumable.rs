@@ -34,6 +34,7 @@ use crate::http::generation::X_BIZRA_ENVELOPE;
 use crate::http::router::{
     AccessClass, CALLER, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group,
 };
+use crate::http::server::ServerShutdownState;
 
 /// Time for which a response is kept after its end: a night with a locked phone.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -48,6 +49,12 @@ const ENDED_BYTES_MAX: usize = 64 << 20;
 /// is served, but cannot be resumed.
 const STREAMS_MAX: usize = 256;
 const ACCOUNT_STREAMS_MAX: usize = 16;
+
+/// Maximum number of responses that are still being recorded.
+const RUNNING_STREAMS_MAX: usize = 32;
+
+/// Maximum bytes that are copied for a reader at once.
+const READ_BYTES_MAX: usize = 32 << 10;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     let routes = [routes!(resume_stream, delete_stream)];
@@ -102,24 +109,42 @@ impl ResumableStreams {
         });
     }
 
+    /// Cancels and drops the responses of a saved conversation of `account`.
+    pub(super) fn forget_conversation(&self, account: &str, conversation: &str) {
+        self.lock().retain(|(owner, id), _| {
+            owner != account || id.split_once('.').is_none_or(|it| it.0 != conversation)
+        });
+    }
+
     /// Starts to record `response`, in place of any with the same key. Returns it if there is no room.
     fn record(
         &self,
         key: StreamKey,
         response: PendingResponse,
+        shutdown: ServerShutdownState,
     ) -> Result<watch::Receiver<Recording>, PendingResponse> {
         let mut streams = self.lock();
-        if !make_room(&mut streams, &key.0) {
+        let running =
+            streams.values().filter(|it| it.recording.borrow().ended_at.is_none()).count();
+        if running >= RUNNING_STREAMS_MAX || !make_room(&mut streams, &key.0) {
             return Err(response);
         }
         let (sender, recording) = watch::channel(Recording::default());
         let (all, own_key) = (Arc::downgrade(&self.0), key.clone());
+        // Otherwise the router would be stopped under it, and nothing would be charged.
+        let drain_guard = shutdown.hold_drain();
         let recorder = async move {
-            copy_response(response, &sender).await;
+            tokio::select! {
+                biased;
+                () = copy_response(response, &sender) => {}
+                () = shutdown.wait_for_abort() => {}
+            }
             sender.send_modify(|it| it.ended_at = Some(Instant::now()));
-            drop(sender);
+            drop((sender, drain_guard));
             tokio::time::sleep(RETENTION).await;
-            all.upgrade().inspect(|it| drop(Self(Arc::clone(it)).lock().remove(&own_key)));
+            if let Some(all) = all.upgrade() {
+                Self(all).lock().remove(&own_key);
+            }
         };
         let recorder = CALLER.clone().run_as_caller(recorder).in_current_span();
         let _recorder = AbortOnDropHandle::new(bizra_os::task::spawn(recorder));
@@ -166,17 +191,29 @@ async fn copy_response(response: PendingResponse, recording: &watch::Sender<Reco
     }
 }
 
-/// Returns a response from its start, and follows it until it ends or is deleted.
-async fn replay(mut recording: watch::Receiver<Recording>) -> Result<Response, ApiError> {
+/// Returns a response from its start, and follows it until it ends or is deleted, or the key of `client` is revoked.
+async fn replay(
+    app: AppState,
+    client: ClientIdentity,
+    mut recording: watch::Receiver<Recording>,
+) -> Result<Response, ApiError> {
     let head = recording.wait_for(|it| it.head.is_some()).await.ok().and_then(|it| it.head.clone());
     let head = head.ok_or_else(unknown_stream)??;
-    let chunks = futures_util::stream::unfold((recording, 0), async |(mut recording, sent)| {
-        let bytes = Bytes::copy_from_slice(
-            &recording.wait_for(|it| it.body.len() > sent).await.ok()?.body[sent..],
-        );
-        let sent = sent + bytes.len();
-        Some((Ok::<_, Infallible>(bytes), (recording, sent)))
-    });
+    let chunks = futures_util::stream::unfold(
+        (app, recording, 0),
+        move |(app, mut recording, sent)| async move {
+            let read = async {
+                let recorded = recording.wait_for(|it| it.body.len() > sent).await.ok();
+                let bytes = recorded.map(|it| {
+                    Bytes::copy_from_slice(&it.body[sent..it.body.len().min(sent + READ_BYTES_MAX)])
+                });
+                Ok::<_, ApiKeyDenial>(bytes)
+            };
+            let bytes = app.handles.accounts.run_until_revoked(client, read).await.ok()??;
+            let sent = sent + bytes.len();
+            Some((Ok::<_, Infallible>(bytes), (app, recording, sent)))
+        },
+    );
     Ok(Response::from_parts(head, Body::from_stream(chunks)))
 }
 
@@ -187,12 +224,12 @@ fn unknown_stream() -> ApiError {
 
 fn stream_key(app: &AppState, client: ClientIdentity, id: &str) -> Result<StreamKey, ApiError> {
     // All guests are one account, so only the id keeps them apart.
-    if !(16..=64).contains(&id.len())
-        || !id.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    if !(16..=128).contains(&id.len())
+        || !id.bytes().all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
     {
         return Err(ApiError::bad_request(
             "INVALID_FIELD",
-            "a stream id must be 16 to 64 random letters, digits or `-`",
+            "a stream id must be random, and have 16 to 128 letters, digits, `_`, `.` or `-`",
         ));
     }
     let account = app
@@ -206,7 +243,7 @@ fn stream_key(app: &AppState, client: ClientIdentity, id: &str) -> Result<Stream
 
 /// Extractor for the header `x-bizra-stream-id`, with which a client makes a response resumable.
 #[derive(Debug)]
-pub(super) struct StreamName(Option<(AppState, StreamKey)>);
+pub(super) struct StreamName(Option<(AppState, ClientIdentity, StreamKey)>);
 
 impl FromRequestParts<AppState> for StreamName {
     type Rejection = ApiError;
@@ -217,20 +254,25 @@ impl FromRequestParts<AppState> for StreamName {
     ) -> Result<Self, ApiError> {
         let Ok(IdentifiedClient(client)) = IdentifiedClient::from_request_parts(parts, app).await;
         let Some(id) = parts.headers.get("x-bizra-stream-id") else { return Ok(Self(None)) };
-        Ok(Self(Some((app.clone(), stream_key(app, client, id.to_str().unwrap_or_default())?))))
+        Ok(Self(Some((
+            app.clone(),
+            client,
+            stream_key(app, client, id.to_str().unwrap_or_default())?,
+        ))))
     }
 }
 
 impl StreamName {
-    /// Returns `response`. If the client has named it, it goes on when the client disconnects.
+    /// Returns `response`. If it `is_stream` and the client has named it, it goes on when the client disconnects.
     pub(super) async fn respond(
         self,
+        is_stream: bool,
         response: impl Future<Output = Result<Response, ApiError>> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let response = Box::pin(response);
-        let Some((app, key)) = self.0 else { return response.await };
-        match app.resumable_streams().record(key, response) {
-            Ok(recording) => replay(recording).await,
+        let Some((app, client, key)) = self.0.filter(|_| is_stream) else { return response.await };
+        match app.resumable_streams().record(key, response, app.readiness.clone()) {
+            Ok(recording) => replay(app, client, recording).await,
             Err(response) => response.await,
         }
     }
@@ -238,13 +280,13 @@ impl StreamName {
 
 /// Resumes a chat completion.
 ///
-/// A request to `/v1/chat/completions` with the header `x-bizra-stream-id` goes on if its client disconnects. This returns its
+/// A streamed request to `/v1/chat/completions` with the header `x-bizra-stream-id` goes on if its client disconnects. This returns its
 /// response from the start, and follows it to its end. The node keeps a response in memory for a day, unless it restarts or
 /// needs the room: an account has up to 16.
 #[utoipa::path(
     get,
     path = "/api/v1/streams/{id}",
-    params(("id" = String, Path, pattern = "^[A-Za-z0-9-]{16,64}$", description = "The request's `x-bizra-stream-id`.", example = "5f0c9a1e7b3d4c28a6e1f09b")),
+    params(("id" = String, Path, pattern = "^[A-Za-z0-9_.-]{16,128}$", description = "The request's `x-bizra-stream-id`.", example = "5f0c9a1e7b3d4c28a6e1f09b")),
     responses(
         (status = 200, description = "The response of the chat completion.", content((String = "text/event-stream"))),
         (status = 404, description = "Stream not found (`STREAM_UNKNOWN`)."),
@@ -257,14 +299,14 @@ async fn resume_stream(
 ) -> Result<Response, ApiError> {
     let key = stream_key(&app, client, &id?.0)?;
     let recording = app.resumable_streams().lock().get(&key).map(|it| it.recording.clone());
-    replay(recording.ok_or_else(unknown_stream)?).await
+    replay(app, client, recording.ok_or_else(unknown_stream)?).await
 }
 
 /// Cancels a resumable chat completion, and deletes its response.
 #[utoipa::path(
     delete,
     path = "/api/v1/streams/{id}",
-    params(("id" = String, Path, pattern = "^[A-Za-z0-9-]{16,64}$", description = "The request's `x-bizra-stream-id`.", example = "5f0c9a1e7b3d4c28a6e1f09b")),
+    params(("id" = String, Path, pattern = "^[A-Za-z0-9_.-]{16,128}$", description = "The request's `x-bizra-stream-id`.", example = "5f0c9a1e7b3d4c28a6e1f09b")),
     responses((status = 200, body = DeleteStreamResponse)),
 )]
 async fn delete_stream(
@@ -273,5 +315,7 @@ async fn delete_stream(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<DeleteStreamResponse>, ApiError> {
     let key = stream_key(&app, client, &id?.0)?;
-    Ok(Json(DeleteStreamResponse { deleted: app.resumable_streams().lock().remove(&key).is_some() }))
+    Ok(Json(DeleteStreamResponse {
+        deleted: app.resumable_streams().lock().remove(&key).is_some(),
+    }))
 }

@@ -126,9 +126,16 @@ struct ServerShutdownFlags {
     is_draining: AtomicBool,
     /// Set when in-flight requests must be aborted.
     is_aborted: watch::Sender<bool>,
+    /// Connections, and the work that outlives one.
+    in_flight: TaskTracker,
 }
 
 impl ServerShutdownState {
+    /// Makes a drain wait until the token is dropped, as it does for a connection.
+    pub(super) fn hold_drain(&self) -> TaskTrackerToken {
+        self.0.in_flight.token()
+    }
+
     /// Makes `/readyz` fail permanently, even if the server resumes accepting.
     pub fn begin_shutdown(&self) {
         self.0.is_shutting_down.store(true, Ordering::Release);
@@ -213,7 +220,7 @@ impl HttpServer {
         let permits = Arc::new(Semaphore::new(limits.connections_max));
         let per_client_limiter = PerClientConnectionLimiter::new(limits.connections_per_client_max);
         let (shutdown_stage, _) = watch::channel(0);
-        let connections = TaskTracker::new();
+        let connections = shutdown_state.0.in_flight.clone();
         let listeners = listeners.into_iter().map(Arc::new).collect();
         Self(Arc::new(ServerInner {
             listeners: Mutex::new(listeners),

@@ -55,13 +55,12 @@ requests! {
         list_documents => ListDocuments { account: String } -> Result<DocumentListing, PatternMemoryError>;
         /// Returns the text of a document: its chunks in order, separated by blank lines.
         read_document => ReadDocument { account: String, name: String } -> Result<Option<String>, PatternMemoryError>;
-        /// Deletes the selected documents. With those of a whole account go the shares that it gives or gets.
-        forget_documents => ForgetDocuments { selection: DocumentSelection } -> Result<(), PatternMemoryError>;
+        /// Deletes the selected documents, and returns their number of chunks. The shares of one document or one account end too.
+        forget_documents => ForgetDocuments { selection: DocumentSelection }
+            -> Result<usize, PatternMemoryError>, once if matches!(selection, DocumentSelection::One(_));
         /// Offers a folder to `reader`, records that `reader` accepts it, or ends that share. Returns the share, as it last was if it ended.
         change_share => ChangeShare { folder: DocumentId, reader: String, change: ShareChange }
             -> Result<FolderShare, PatternMemoryError>, once if *change == ShareChange::End;
-        /// Deletes a document, and returns its number of chunks; 0 if there is no such document.
-        forget_document => ForgetDocument { account: String, name: String } -> Result<usize, PatternMemoryError>, once;
         /// Returns up to `limit` patterns that an account may read, most relevant to `text` first.
         search_sources => SearchSources { account: MemoryAccessScope, text: String, limit: usize }
             -> Result<PassageSearchResult, PatternMemoryError>;
@@ -105,8 +104,8 @@ pub struct DocumentListing {
     pub rerank_model: Option<String>,
     /// Progress of embedding the documents with `embedding_model`, unless all are.
     pub reindexing: Option<DocumentProgress>,
-    /// Shares that the account gives or gets.
-    pub shares: Vec<FolderShare>,
+    /// Shares that the account gives or gets, each with the names of its first 100 documents.
+    pub shares: Vec<(FolderShare, Vec<String>)>,
 }
 
 /// Passages found by a similarity search over the documents and stored texts that an account may read.

@@ -113,12 +113,15 @@ pub struct ShareResponse {
     pub to: String,
     /// Whether that account has accepted. Until then its chats do not use the folder.
     pub accepted: bool,
+    /// Names of the first 100 documents in the folder. Only in the list of documents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub documents: Vec<String>,
 }
 
 impl From<FolderShare> for ShareResponse {
     fn from(FolderShare { folder, reader, is_accepted }: FolderShare) -> Self {
         let (from, to) = (account_name(&folder.account), account_name(&reader));
-        Self { folder: folder.name, from, to, accepted: is_accepted }
+        Self { folder: folder.name, from, to, accepted: is_accepted, documents: Vec::new() }
     }
 }
 
@@ -240,8 +243,9 @@ impl MemoryPassage {
     /// Converts a retrieved passage to its API form. If it was used for an answer, pass that answer's `salt` to include
     /// the passage's salted hash.
     pub fn new(source: RetrievedPassage, salt: Option<Salt>) -> Self {
-        let RetrievedPassage { number, turn, pattern, document, page, shared_by, score, text } =
-            source;
+        let RetrievedPassage {
+            number, turn, pattern, document, page, shared_by, score, text, ..
+        } = source;
         let shared_by = shared_by.as_deref().map(account_name);
         let hash = salt.map(|salt| salt.hash(&text));
         Self {
@@ -265,6 +269,7 @@ impl MemoryPassage {
             number,
             turn,
             pattern: PatternId::from_text(&pattern)?,
+            origin: None,
             document,
             page,
             shared_by: None,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bizra_domain::inference::request::SEED_MAX;
 use bizra_domain::inference::tools::StructuredOutputFormat;
+use bizra_domain::pattern::sources::RetrievalOptions;
 use bizra_proof::json::INTEGER_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -138,8 +139,20 @@ pub struct BizraRequestExtensions {
     /// Names of up to 64 of the caller's documents to answer from, even without `memory`. They are added whole if they fit,
     /// and are searched otherwise. Chat requests only.
     pub documents: Option<Vec<String>>,
+    /// Text to search the documents for. Default: the last user message.
+    pub query: Option<String>,
     /// Highest backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
                         [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]
     pub tier: Option<String>,
+}
+
+impl BizraRequestExtensions {
+    /// Returns the options that concern documents.
+    pub fn retrieval(&self) -> RetrievalOptions {
+        RetrievalOptions {
+            documents: self.documents.clone().unwrap_or_default(),
+            query: self.query.clone(),
+        }
+    }
 }

@@ -24,13 +24,16 @@ use crate::show;
 /// Timeout for a request that may have to load an embedding model first.
 const MODEL_TIMEOUT: Duration = Duration::from_secs(130);
 
+/// Delays after which an upload that hit a rate limit is sent again, in seconds. Together they exceed a minute.
+const RATE_LIMIT_DELAYS_S: [u64; 6] = [1, 2, 4, 8, 16, 32];
+
 const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {pos}/{len} chunks, {eta} left";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DocumentsCommand {
     /// Add PDF, DOCX, HTML, CSV, Markdown or other text files; exit code 1 if one was skipped
     Add {
-        /// Files or folders; hidden files of a folder, and those that its .gitignore names, are left out
+        /// Files or folders; hidden files and symbolic links in a folder, and files that its .gitignore names, are left out
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
         /// Name of the document, if there is one file [default: its path from the current folder, or else its name]
@@ -44,7 +47,7 @@ pub(super) enum DocumentsCommand {
     List,
     /// Delete documents
     Rm {
-        /// Names, as listed
+        /// Names, as listed; one that ends in / is a folder
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
@@ -89,7 +92,7 @@ pub(super) async fn run(
             output.print_response(client, &response, format_listing)
         }
         DocumentsCommand::Rm { names } => {
-            for name in names {
+            for name in expand_folders(names, client).await? {
                 let response = client.delete(&["memory", "documents", &name]).await;
                 let response = response.inspect_err(|_| {
                     _ = writeln!(output.errors, "bizra: stopped at {}", escape_line(&name))
@@ -129,7 +132,7 @@ async fn change_share(
 ) -> Result<u8, CliError> {
     let response =
         client.post(&["memory", "shares"], &ChangeShareRequest { action, folder, account }).await?;
-    output.print_response(client, &response, |ShareResponse { folder, from, to, accepted }: &ShareResponse| {
+    output.print_response(client, &response, |ShareResponse { folder, from, to, accepted, .. }: &ShareResponse| {
         let line = match action {
             ShareAction::Unshare | ShareAction::Decline => format!("{from} no longer shares {folder} with {to}"),
             _ if *accepted => format!("{from} shares {folder} with {to}"),
@@ -137,6 +140,20 @@ async fn change_share(
         };
         format!("{}\n", escape_line(&line))
     })
+}
+
+/// Replaces each of `names` that ends in `/` with the documents in that folder, if it has any.
+async fn expand_folders(names: Vec<String>, client: &NodeClient) -> Result<Vec<String>, CliError> {
+    let stored: DocumentListResponse =
+        client.parse(&client.get(&["memory", "documents"]).await?)?;
+    let expand = |name: String| {
+        let below =
+            stored.documents.iter().filter(|it| name.ends_with('/') && it.name.starts_with(&name));
+        Some(Vec::from_iter(below.map(|it| it.name.clone())))
+            .filter(|it| !it.is_empty())
+            .unwrap_or(vec![name])
+    };
+    Ok(names.into_iter().flat_map(expand).collect())
 }
 
 /// Returns the files in `paths`, each with its document name.
@@ -160,10 +177,11 @@ fn list_files(paths: &[PathBuf], name: Option<String>) -> Result<Vec<(PathBuf, S
         for entry in
             ignore::WalkBuilder::new(path).require_git(false).sort_by_file_name(Ord::cmp).build()
         {
-            let file = entry.map_err(|error| CliError::Usage(error.to_string()))?.into_path();
-            if file.is_file() {
-                let name = name_of(&file);
-                files.push((file, name));
+            let entry = entry.map_err(|error| CliError::Usage(error.to_string()))?;
+            // A link may lead out of a folder that is shared.
+            if entry.file_type().is_some_and(|it| it.is_file()) {
+                let name = name_of(entry.path());
+                files.push((entry.into_path(), name));
             }
         }
     }
@@ -227,7 +245,12 @@ async fn add_documents(
                 continue;
             }
             Err(CliError::Usage(reason)) => reason,
-            Err(CliError::UploadFailed { body }) if body["code"] == "INVALID_DOCUMENT" => {
+            Err(CliError::ErrorResponse { status: 413, .. }) => {
+                "the file is larger than the node accepts".to_owned()
+            }
+            Err(CliError::UploadFailed { body } | CliError::ErrorResponse { body, .. })
+                if body["code"] == "INVALID_DOCUMENT" =>
+            {
                 body["error"].as_str().unwrap_or_default().to_owned()
             }
             Err(error) => {
@@ -255,9 +278,19 @@ async fn upload_document(file: &Path, name: &str, client: &NodeClient) -> Result
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     // It is cleared when it is dropped.
     let progress_bar = ProgressBar::no_length().with_message(escape_line(name)).with_style(style);
-    let mut events = client
-        .post_for_event_stream(&["memory", "documents"], &json!(request), MODEL_TIMEOUT)
-        .await?;
+    let (request, mut delays) = (json!(request), RATE_LIMIT_DELAYS_S.into_iter());
+    let mut events = loop {
+        let response =
+            client.post_for_event_stream(&["memory", "documents"], &request, MODEL_TIMEOUT).await;
+        match (response, delays.next()) {
+            (Err(CliError::ErrorResponse { status: 429, body }), Some(delay))
+                if body["code"].as_str().is_some_and(|it| it.contains("RATE_LIMITED")) =>
+            {
+                tokio::time::sleep(Duration::from_secs(delay)).await
+            }
+            (response, _) => break response?,
+        }
+    };
     while let Some(event) = events.next().await? {
         let data: Value = serde_json::from_str(&event.data)
             .map_err(|error| client.protocol_error(error.to_string()))?;
@@ -293,8 +326,19 @@ fn format_listing(listing: &DocumentListResponse) -> String {
     }
     if !listing.shares.is_empty() {
         let state = |it: &ShareResponse| if it.accepted { "accepted" } else { "offered" };
-        let rows = listing.shares.iter().map(|it| show::row![it.folder, it.from, it.to, state(it)]);
-        text += &format!("\n{}", show::format_rows(&["SHARED", "FROM", "TO", "STATE"], rows));
+        let rows = listing.shares.iter().map(|it| {
+            show::row![
+                it.folder,
+                it.from,
+                it.to,
+                state(it),
+                truncate_for_table_cell(&it.documents.join(", "))
+            ]
+        });
+        text += &format!(
+            "\n{}",
+            show::format_rows(&["SHARED", "FROM", "TO", "STATE", "DOCUMENTS"], rows)
+        );
     }
     text
 }

@@ -4,6 +4,9 @@
 const SEPARATORS: [&[&str]; 4] =
     [&["\n\n"], &[". ", ".\n", "? ", "! ", "\u{3002}", "\u{61f} "], &["\n"], &[" "]];
 
+/// Number of records from which the form of a CSV file is guessed.
+const SAMPLE_RECORDS: usize = 20;
+
 /// Most bytes that a chunk has for each of its tokens. It bounds runs of spaces, which count as one.
 const BYTES_PER_TOKEN_MAX: usize = 8;
 
@@ -25,26 +28,46 @@ pub struct Splitter {
     pub count_tokens: fn(&str) -> usize,
 }
 
+/// The chunks so far.
+struct Chunks {
+    texts: Vec<String>,
+    count_max: usize,
+}
+
+impl Chunks {
+    fn is_full(&self) -> bool {
+        self.texts.len() > self.count_max
+    }
+}
+
 impl Splitter {
-    /// Splits the text of the document `name`. Only whitespace and page markers are lost.
+    /// Splits the text of the document `name`. Stops soon after `chunks_max` chunks, since a wide table can grow a lot.
     ///
     /// - If the first line is a marker such as `[Page 1]`, each marker starts a page, and no chunk spans two.
     /// - A Markdown heading starts a chunk, unless the current one is very short.
-    /// - Each chunk of a table (Markdown, `.csv` or `.tsv`) has its header, and whole rows if they fit.
+    /// - Each chunk of a table (Markdown, `.csv` or `.tsv`) has its header and whole rows. A row that does not fit beside it
+    ///   becomes a list of its filled columns.
     /// - Otherwise a chunk ends at the best separator in its last two thirds.
     ///
     /// ```
     /// use bizra_documents::chunking::Splitter;
     ///
     /// let splitter = Splitter { tokens_max: 4, count_tokens: |text| text.split_whitespace().count() };
-    /// let chunks = splitter.split("birds.pdf", "[Page 7]\nHerons catch fish. They stand still.");
+    /// let chunks = splitter.split("birds.pdf", "[Page 7]\nHerons catch fish. They stand still.", 9);
     /// assert_eq!((chunks[1].text.as_str(), chunks[1].page), ("They stand still.", Some(7)));
     /// ```
-    pub fn split(&self, name: &str, text: &str) -> Vec<Chunk> {
+    pub fn split(&self, name: &str, text: &str, chunks_max: usize) -> Vec<Chunk> {
         let mut chunks = Vec::new();
         for (page, text) in pages(text) {
-            let texts = self.split_delimited(name, text).unwrap_or_else(|| self.split_text(text));
-            chunks.extend(texts.into_iter().map(|text| Chunk { text, page }));
+            let mut texts =
+                Chunks { texts: Vec::new(), count_max: chunks_max.saturating_sub(chunks.len()) };
+            if self.split_delimited(name, text, &mut texts).is_none() {
+                self.split_markdown(text, &mut texts);
+            }
+            chunks.extend(texts.texts.into_iter().map(|text| Chunk { text, page }));
+            if chunks.len() > chunks_max {
+                break;
+            }
         }
         chunks
     }
@@ -61,21 +84,42 @@ impl Splitter {
             .then(|| Self { tokens_max: self.tokens_max - used, ..*self })
     }
 
-    fn split_text(&self, text: &str) -> Vec<String> {
-        let (mut chunks, mut rest) = (Vec::new(), text.trim());
-        // The first two lines of the Markdown table that the previous chunk ended in.
-        let mut header = None::<&str>;
-        while !rest.is_empty() {
-            let continued = header.and_then(|it| Some((it, self.beside(it)?)));
-            let (body, after) =
-                rest.split_at(continued.map_or(*self, |it| it.1).first_chunk_end(rest));
-            let body = body.trim_end();
-            chunks
-                .push(continued.map_or_else(|| body.to_owned(), |it| format!("{}\n{body}", it.0)));
-            header = table_header(body).or(header).filter(|_| after.starts_with('|'));
+    /// Splits a text, in which each table that is too long for one chunk is split by its rows.
+    fn split_markdown(&self, text: &str, chunks: &mut Chunks) {
+        let is_rule =
+            |line: &str| line.contains("--") && line.chars().all(|it| "|-: \n".contains(it));
+        let lines = Vec::from_iter(text.split_inclusive('\n'));
+        let (mut start, mut end) = (0, 0);
+        for block in lines.chunk_by(|a, b| a.starts_with('|') && b.starts_with('|')) {
+            let at = end;
+            end += block.iter().map(|it| it.len()).sum::<usize>();
+            if let [names, rule, rows @ ..] = block
+                && is_rule(rule)
+                && !rows.is_empty()
+                && !self.fits(&text[at..end])
+            {
+                self.split_prose("", &text[start..at], chunks);
+                start = end;
+                let rows = rows.iter().map(|it| (it.trim_end(), markdown_cells(it)));
+                self.split_table(
+                    &format!("{names}{}", rule.trim_end()),
+                    &markdown_cells(names),
+                    rows,
+                    chunks,
+                );
+            }
+        }
+        self.split_prose("", &text[start..], chunks);
+    }
+
+    /// Splits a text, and puts `prefix` before each chunk.
+    fn split_prose(&self, prefix: &str, text: &str, chunks: &mut Chunks) {
+        let mut rest = text.trim();
+        while !rest.is_empty() && !chunks.is_full() {
+            let (chunk, after) = rest.split_at(self.first_chunk_end(rest));
+            chunks.texts.push(format!("{prefix}{}", chunk.trim_end()));
             rest = after.trim_start();
         }
-        chunks
     }
 
     /// Returns the length of the first chunk of `text`, in bytes.
@@ -102,9 +146,12 @@ impl Splitter {
         if window.len() == text.len() {
             return text.len();
         }
-        let last_line = window.rfind('\n').map_or(0, |it| it + 1);
-        if last_line > 0 && text[last_line..].starts_with('|') {
-            return last_line;
+        // A table that the window ends in goes into the next chunk whole.
+        let line_starts = window.rmatch_indices('\n').map(|it| it.0 + 1);
+        if let Some(table) = line_starts.take_while(|it| text[*it..].starts_with('|')).last()
+            && !text[text[..table - 1].rfind('\n').map_or(0, |it| it + 1)..].starts_with('|')
+        {
+            return table;
         }
         let last_end = |separators: &&[&str]| {
             let ends = separators.iter().filter_map(|it| Some(window.rfind(it)? + it.len()));
@@ -114,70 +161,99 @@ impl Splitter {
     }
 
     /// Splits a CSV or TSV file; `None` for another file, or one without rows.
-    fn split_delimited(&self, name: &str, text: &str) -> Option<Vec<String>> {
-        let extension = name.rsplit_once('.')?.1.to_ascii_lowercase();
-        // Excel may name the separator in a line before the header.
-        let text = text
-            .split_once('\n')
-            .filter(|it| it.0.starts_with("sep=") && it.0.len() == 5)
-            .map_or(text, |it| it.1);
-        let first_line = text.lines().next()?;
-        let delimiter = match extension.as_str() {
-            "csv" => b"|\t;,"
-                .iter()
-                .copied()
-                .max_by_key(|it| first_line.matches(char::from(*it)).count())?,
-            "tsv" => b'\t',
+    fn split_delimited(&self, name: &str, text: &str, chunks: &mut Chunks) -> Option<()> {
+        let delimiters: &[u8] = match name.rsplit_once('.')?.1.to_ascii_lowercase().as_str() {
+            // A chunk that lists the columns of one row is being split again.
+            _ if text.starts_with("- ") => return None,
+            "csv" => b"|\t;,",
+            "tsv" => b"\t",
             _ => return None,
         };
-        let mut format = csv::ReaderBuilder::new();
-        format.delimiter(delimiter).quoting(extension == "csv").has_headers(false).flexible(true);
-        let mut reader = format.from_reader(text.as_bytes());
-        let mut next_row = || {
-            let (start, mut fields) = (reader.position().byte() as usize, csv::StringRecord::new());
-            reader.read_record(&mut fields).ok().filter(|it| *it)?;
-            Some((text.get(start..reader.position().byte() as usize)?.trim_matches('\n'), fields))
+        // Exports often start with a title, so the form is that of most lines: their number, and their fields.
+        let form = |delimiter: &u8| {
+            let widths =
+                Vec::from_iter(records(text, *delimiter).take(SAMPLE_RECORDS).map(|it| it.1.len()));
+            let forms = widths
+                .iter()
+                .map(|width| (widths.iter().filter(|it| *it == width).count(), *width));
+            forms.filter(|it| it.1 > 1).max().unwrap_or((0, 1))
         };
-        let (header, names) = next_row()?;
-        let has_room = self.beside(header).is_some();
-        let (mut chunks, mut is_open) = (Vec::<String>::new(), false);
-        while let Some((row, fields)) = next_row() {
+        let ((_, width), delimiter) =
+            delimiters.iter().map(|it| (form(it), *it)).max_by_key(|it| it.0)?;
+        let (mut title, mut rows) = (String::new(), records(text, delimiter).peekable());
+        while let Some((line, _)) = rows.next_if(|it| it.1.len() < width) {
+            title.extend([line, "\n"]);
+        }
+        let (header, names) = rows.next()?;
+        rows.peek()?;
+        // Excel may name the separator there.
+        self.split_prose(
+            "",
+            title.trim_start_matches("sep=").trim_start_matches(char::from(delimiter)),
+            chunks,
+        );
+        self.split_table(header, &names, rows, chunks);
+        Some(())
+    }
+
+    /// Splits a table. Each of `rows` is its text and its fields.
+    fn split_table<'t>(
+        &self,
+        header: &str,
+        names: &[String],
+        rows: impl Iterator<Item = (&'t str, Vec<String>)>,
+        chunks: &mut Chunks,
+    ) {
+        let (has_room, mut is_open) = (self.beside(header).is_some(), false);
+        for (row, fields) in rows {
             if let Some(chunk) =
-                chunks.last_mut().filter(|it| is_open && self.fits(&format!("{it}\n{row}")))
+                chunks.texts.last_mut().filter(|it| is_open && self.fits(&format!("{it}\n{row}")))
             {
                 chunk.extend(["\n", row]);
                 continue;
             }
+            if chunks.is_full() {
+                return;
+            }
             let chunk = has_room.then(|| format!("{header}\n{row}")).filter(|it| self.fits(it));
             is_open = chunk.is_some();
-            chunks.extend(chunk.map_or_else(|| self.split_row(&names, &fields), |it| vec![it]));
+            match chunk {
+                Some(chunk) => chunks.texts.push(chunk),
+                None => self.split_row(names, &fields, chunks),
+            }
         }
-        Some(chunks).filter(|it| !it.is_empty())
     }
 
-    /// Splits a row that does not fit beside its header into lines `name: value`. Each chunk starts with the first, which
-    /// usually identifies the row.
-    fn split_row(&self, names: &csv::StringRecord, fields: &csv::StringRecord) -> Vec<String> {
-        let names =
-            names.iter().map(|it| &it[..it.floor_char_boundary(80)]).chain(std::iter::repeat("?"));
+    /// Splits a row into lines `- name: value`. Each chunk starts with the first, which usually identifies the row.
+    fn split_row(&self, names: &[String], fields: &[String], chunks: &mut Chunks) {
+        let names = names.iter().map(String::as_str).chain(std::iter::repeat("?"));
         let filled = names.zip(fields).filter(|it| !it.1.trim().is_empty());
-        let lines = Vec::from_iter(filled.map(|(name, value)| format!("{name}: {value}")));
+        let lines = Vec::from_iter(filled.map(|(name, value)| format!("- {name}: {value}")));
         match lines.split_first().and_then(|(key, rest)| Some((key, rest, self.beside(key)?))) {
+            // As paragraphs, so that a chunk rather ends between two columns than after a sentence.
             Some((key, rest @ [_, ..], splitter)) => {
-                let parts = splitter.split_text(&rest.join("\n\n"));
-                parts.into_iter().map(|it| format!("{key}\n{}", it.replace("\n\n", "\n"))).collect()
+                splitter.split_prose(&format!("{key}\n"), &rest.join("\n\n"), chunks)
             }
-            _ => self.split_text(&lines.join("\n")),
+            _ => self.split_prose("", &lines.join("\n\n"), chunks),
         }
     }
 }
 
-/// Returns the first two lines of the last Markdown table that starts in `text`.
-fn table_header(text: &str) -> Option<&str> {
-    let is_rule = |line: &str| line.contains("--") && line.chars().all(|it| "|-: ".contains(it));
-    text.rmatch_indices("\n|").find_map(|(at, _)| {
-        let rule = text[at + 1..].lines().next().filter(|it| is_rule(it))?;
-        Some(&text[text[..at].rfind('\n').map_or(0, |it| it + 1)..at + 1 + rule.len()])
+fn markdown_cells(row: &str) -> Vec<String> {
+    let row = row.trim().replace("\\|", "\u{a6}");
+    row.strip_prefix('|').unwrap_or(&row).split('|').map(|it| it.trim().to_owned()).collect()
+}
+
+/// Iterates over the text and the fields of each record. Tab-separated values have no quoting.
+fn records(text: &str, delimiter: u8) -> impl Iterator<Item = (&str, Vec<String>)> {
+    let mut format = csv::ReaderBuilder::new();
+    format.delimiter(delimiter).quoting(delimiter != b'\t').has_headers(false).flexible(true);
+    let (mut reader, mut fields) = (format.from_reader(text.as_bytes()), csv::StringRecord::new());
+    std::iter::from_fn(move || {
+        let start = reader.position().byte() as usize;
+        reader.read_record(&mut fields).ok().filter(|it| *it)?;
+        let record = text.get(start..reader.position().byte() as usize)?;
+        Some((record.trim_matches('\n'), fields.iter().map(str::to_owned).collect()))
     })
 }
 
@@ -217,7 +293,8 @@ mod tests {
     /// Splits with one token for each character.
     fn split(name: &str, text: &str, tokens_max: usize) -> Vec<String> {
         let splitter = Splitter { tokens_max, count_tokens: |it| it.chars().count() };
-        let texts = Vec::from_iter(splitter.split(name, text).into_iter().map(|it| it.text));
+        let texts =
+            Vec::from_iter(splitter.split(name, text, usize::MAX).into_iter().map(|it| it.text));
         assert!(
             texts.iter().all(|it| (1..=tokens_max.max(1)).contains(&it.chars().count())),
             "{texts:?}"
@@ -239,23 +316,29 @@ mod tests {
 
         #[test]
         fn each_chunk_of_a_markdown_table_has_the_header_and_whole_rows(
+            before in "([a-z]{1,9} ){0,40}",
             rows in prop::collection::vec("[|] [0-9]{1,5} [|] [a-z]{1,4}[.] [a-z]{0,4} [|]", 1..40),
             tokens_max in 60..200_usize,
         ) {
             let header = "| id | name |\n| --- | --- |\n";
-            let chunks = split("a.docx", &format!("{header}{}", rows.join("\n")), tokens_max);
-            let bodies: Option<Vec<_>> = chunks.iter().map(|it| it.strip_prefix(header)).collect();
+            let chunks = split("a.docx", &format!("{before}\n\n{header}{}", rows.join("\n")), tokens_max);
+            let bodies: Option<Vec<_>> = chunks.iter().filter(|it| it.contains('|')).map(|it| Some(it.split_once(header)?.1)).collect();
             prop_assert_eq!(bodies.map(|it| it.join("\n")), Some(rows.join("\n")));
         }
 
         #[test]
         fn each_value_of_a_wide_table_has_its_name_and_its_rows_key(columns in 20..80_usize, tokens_max in 60..100_usize) {
             let row = |prefix: &str| Vec::from_iter((0..columns).map(|it| format!("{prefix}{it}"))).join(";");
-            let chunks = split("a.csv", &[row("name"), row("a"), row("b")].join("\n"), tokens_max);
-            for column in 1..columns {
-                let has_value = |it: &String| it.lines().any(|it| it == format!("name{column}: b{column}"));
-                prop_assert!(chunks.iter().any(|it| it.starts_with("name0: b0\n") && has_value(it)));
+            let csv = ["Statement, March\n".to_owned(), row("name"), row("a"), row("b")].join("\n");
+            let markdown = format!("|{}|\n|--|\n|{}|", row("name"), row("b")).replace(';', " | ");
+            for chunks in [split("a.csv", &csv, tokens_max), split("a.md", &markdown, tokens_max)] {
+                for column in 1..columns {
+                    let has_value = |it: &String| it.lines().any(|it| it == format!("- name{column}: b{column}"));
+                    prop_assert!(chunks.iter().any(|it| it.starts_with("- name0: b0\n") && has_value(it)));
+                }
             }
+            let splitter = Splitter { tokens_max, count_tokens: str::len };
+            prop_assert_eq!(splitter.split("a.csv", &csv, 3).len(), 4);
         }
 
         #[test]
@@ -284,7 +367,7 @@ mod tests {
     fn a_chunk_has_the_page_that_it_is_on() {
         let splitter = Splitter { tokens_max: 99, count_tokens: str::len };
         let pages = |text| {
-            Vec::from_iter(splitter.split("a", text).into_iter().map(|it| (it.page, it.text)))
+            Vec::from_iter(splitter.split("a", text, 9).into_iter().map(|it| (it.page, it.text)))
         };
         let text = "[Page 1]\nOne\n [Page 9]\n[Page 2: no text layer]\n\n[Page 3]\nThree";
         assert_eq!(pages(text), [(Some(1), "One\n [Page 9]".into()), (Some(3), "Three".into())]);

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use bm25::{Embedder, EmbedderBuilder, TokenEmbedder, Tokenizer};
 use frostem::{Algorithm, Stemmer};
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 
 /// Assumed mean number of terms in a chunk. A constant, since the library fixes a chunk's weights when it is added.
 const CHUNK_TERMS: f32 = 80.0;
@@ -18,8 +19,24 @@ const QUERY_TERMS_MAX: usize = 32;
 /// Number of chunks up to which a term with a digit identifies them, as an invoice's number does and a year does not.
 const IDENTIFIED_CHUNKS_MAX: usize = 4;
 
+/// Words that make a question a request, and that the library's list lacks.
+const REQUEST_WORDS: [&str; 6] = ["could", "hello", "please", "tell", "thanks", "would"];
+
 static STOP_WORDS: LazyLock<HashSet<&str>> =
-    LazyLock::new(|| stop_words::get("en").iter().copied().collect());
+    LazyLock::new(|| stop_words::get("en").iter().copied().chain(REQUEST_WORDS).collect());
+
+/// Returns `text` in lower case, without the accents and vowel signs that people often do not type.
+fn fold(text: &str) -> String {
+    let is_optional = |it: &char| matches!(it, '\u{300}'..='\u{36f}' | '\u{591}'..='\u{5bd}' | '\u{64b}'..='\u{655}');
+    let lower = text.to_lowercase();
+    if lower.is_ascii() {
+        return lower;
+    }
+    let bare = DecomposingNormalizerBorrowed::new_nfd()
+        .normalize_iter(lower.chars())
+        .filter(|it| !is_optional(it));
+    ComposingNormalizerBorrowed::new_nfc().normalize_iter(bare).collect()
+}
 
 fn has_digit(term: &str) -> bool {
     term.contains(|it: char| it.is_ascii_digit())
@@ -31,20 +48,24 @@ struct Terms;
 
 impl Tokenizer for Terms {
     fn tokenize(&self, text: &str) -> Vec<String> {
-        let (text, stemmer) = (text.to_lowercase(), Stemmer::new(Algorithm::English));
+        let (text, stemmer) = (fold(text), Stemmer::new(Algorithm::English));
         // Chinese and Japanese have no spaces, so each character is a term.
         let is_ideograph = |it: char| matches!(it, '\u{3040}'..='\u{9fff}');
         let words = text.split(|it: char| !it.is_alphanumeric() || is_ideograph(it));
         let words = words.filter(|it| !it.is_empty() && !STOP_WORDS.contains(it));
+        // The Arabic article is written as part of its word.
+        let words = words
+            .map(|it| it.strip_prefix("\u{627}\u{644}").filter(|it| it.len() > 4).unwrap_or(it));
         // The stemmer is for words, not for a line of base64.
         let terms =
             words.map(|it| if it.len() > 40 { it.into() } else { stemmer.stem(it).into_owned() });
-        // `INV-20417` is also written `INV20417`, and the parts of `2025-01` say little alone.
+        // `INV-20417` is also written `INV20417`, as `Wi-Fi` is `WiFi`, and the parts of `2025-01` say little alone.
         let codes = text
             .split(|it: char| !it.is_ascii_alphanumeric() && it != '-')
             .map(|it| it.trim_matches('-'));
-        let codes =
-            codes.filter(|it| it.contains('-') && has_digit(it)).map(|it| it.replace('-', ""));
+        let codes = codes
+            .filter(|it| it.contains('-') && (has_digit(it) || it.len() <= 6))
+            .map(|it| it.replace('-', ""));
         terms.chain(codes).chain(text.matches(is_ideograph).map(str::to_owned)).collect()
     }
 }
@@ -142,7 +163,9 @@ impl<Id: Clone + Ord + Hash> KeywordIndex<Id> {
         // Per row: the score, the number of terms, and whether one is an identifier.
         let mut rows = vec![(0.0_f32, 0_usize, false); self.ids.len()];
         for term in &terms {
-            let Some(matches) = self.postings.get(&<u32 as TokenEmbedder>::embed(term)) else { continue };
+            let Some(matches) = self.postings.get(&<u32 as TokenEmbedder>::embed(term)) else {
+                continue;
+            };
             let (all, matching) = (self.ids.len() as f32, matches.len() as f32);
             let inverse_frequency = ((all - matching + 0.5) / (matching + 0.5)).ln_1p();
             let is_identifier =
@@ -155,17 +178,18 @@ impl<Id: Clone + Ord + Hash> KeywordIndex<Id> {
         // Best first, so that `is_wanted` is asked only until there are enough.
         let matching = self.ids.iter().zip(&rows).enumerate().filter(|it| it.1.1.1 > 0);
         // The bits of positive numbers are ordered as the numbers are.
-        let mut heap = BinaryHeap::from_iter(matching.map(|(row, (id, it))| (it.0.to_bits(), Reverse(id), row)));
+        let mut heap = BinaryHeap::from_iter(
+            matching.map(|(row, (id, it))| (it.0.to_bits(), Reverse(id), row)),
+        );
         let hits = std::iter::from_fn(|| heap.pop()).map(|(_, Reverse(id), row)| (id, rows[row]));
         let hits = hits.filter(|it| is_wanted(it.0));
-        let hits =
-            hits.take(limit).map(|(id, (score, count, has_identifier))| KeywordHit {
-                id: id.clone(),
-                score,
-                has_most_terms: 2 * count > terms.len(),
-                has_some_terms: count >= terms.len().div_ceil(2).min(2),
-                has_identifier: has_identifier && count >= terms.len().min(2),
-            });
+        let hits = hits.take(limit).map(|(id, (score, count, has_identifier))| KeywordHit {
+            id: id.clone(),
+            score,
+            has_most_terms: 2 * count > terms.len(),
+            has_some_terms: count >= terms.len().div_ceil(2).min(2),
+            has_identifier: has_identifier && count >= terms.len().min(2),
+        });
         hits.collect()
     }
 }
@@ -175,6 +199,23 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_word_is_found_as_people_type_it() {
+        for (text, query) in [
+            ("The wifi password is on the box.", "What is the Wi-Fi password?"),
+            ("The password is on the box.", "Could you tell me the password, please?"),
+            ("Le caf\u{e9} est ferm\u{e9}.", "cafe ferme"),
+            (
+                "\u{627}\u{644}\u{63a}\u{64e}\u{644}\u{627}\u{64a}\u{629}",
+                "\u{63a}\u{644}\u{627}\u{64a}\u{629}",
+            ),
+        ] {
+            let mut index = KeywordIndex::default();
+            index.insert(0, text);
+            assert!(index.search(query, 1, |_| true).iter().any(|it| it.has_some_terms), "{query}");
+        }
+    }
 
     proptest! {
         #[test]

@@ -1,7 +1,9 @@
 //! Ranking of chunks by meaning and keywords together, and by the files that a question names.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
+
+use icu_normalizer::ComposingNormalizerBorrowed;
 
 use crate::keywords::KeywordHit;
 
@@ -110,10 +112,15 @@ pub fn may_name_a_file(text: &str) -> bool {
     text.split('.').skip(1).any(|it| it.starts_with(char::is_alphabetic))
 }
 
+/// macOS stores the accents of file names as separate characters.
+fn to_comparable(text: &str) -> String {
+    ComposingNormalizerBorrowed::new_nfc().normalize(text).to_lowercase()
+}
+
 /// Returns those of the document `names` that `query` names by their file name, with its extension, in any case. Of
 /// several with one file name, those whose folders it gives most of.
 pub fn named_documents(query: &str, names: Vec<String>) -> Vec<String> {
-    let query = query.to_lowercase();
+    let query = to_comparable(query);
     let is_in_name = |it: char| it.is_ascii_alphanumeric() || "_-".contains(it);
     let is_named = |name: &&str| {
         query.match_indices(*name).any(|(at, _)| {
@@ -123,26 +130,32 @@ pub fn named_documents(query: &str, names: Vec<String>) -> Vec<String> {
         })
     };
     let named = names.into_iter().filter_map(|name| {
-        let path = name.to_lowercase();
-        let mut ends =
-            [&*path].into_iter().chain(path.match_indices('/').map(|it| &path[it.0 + 1..]));
-        let end = ends.find(is_named).filter(|it| may_name_a_file(it))?;
+        let path = to_comparable(&name);
+        let end = path_ends(&path).find(is_named).filter(|it| may_name_a_file(it))?;
         Some((format!("/{end}"), name))
     });
     let named: Vec<_> = named.collect();
-    let is_shadowed =
-        |end: &str| named.iter().any(|it| it.0.len() > end.len() && it.0.ends_with(end));
-    named.iter().filter(|it| !is_shadowed(&it.0)).map(|it| it.1.clone()).collect()
+    let ends: HashSet<_> = named.iter().map(|it| &it.0).collect();
+    let shadowed: HashSet<_> =
+        ends.iter().flat_map(|end| end.match_indices('/').skip(1).map(|it| &end[it.0..])).collect();
+    named.iter().filter(|it| !shadowed.contains(it.0.as_str())).map(|it| it.1.clone()).collect()
 }
 
-/// Returns `query` without the words that contain the file name of one of `documents`. Each chunk of that file would match them.
+/// Returns `query` without the names of `documents`, and in lower case if it had one. Each chunk of a file would match its name.
 pub fn without_names<'n>(query: &str, documents: impl Iterator<Item = &'n str>) -> String {
-    let names = Vec::from_iter(
-        documents.filter_map(|it| it.rsplit(['/', ' ']).next()).map(str::to_lowercase),
-    );
-    let is_name =
-        |word: &str| names.iter().any(|it| may_name_a_file(it) && word.to_lowercase().contains(it));
-    Vec::from_iter(query.split_whitespace().filter(|it| !is_name(it))).join(" ")
+    let mut query = query.to_owned();
+    for path in documents.map(to_comparable).filter(|it| may_name_a_file(it)) {
+        let comparable = to_comparable(&query);
+        if let Some(name) = path_ends(&path).find(|it| comparable.contains(it)) {
+            query = comparable.replace(name, " ");
+        }
+    }
+    query.trim().to_owned()
+}
+
+/// Iterates over `path` and what follows each of its `/`.
+fn path_ends(path: &str) -> impl Iterator<Item = &str> {
+    [path].into_iter().chain(path.match_indices('/').map(|it| &path[it.0 + 1..]))
 }
 
 /// Returns up to `count` items at even distances, starting with the first.
@@ -196,6 +209,7 @@ mod tests {
             "2025/invoice.txt",
             "My Lease.pdf",
             "notes",
+            "Re\u{301}sume\u{301}.txt",
         ];
         for (query, named) in [
             ("Summarize house.md.", &[0][..]),
@@ -203,11 +217,21 @@ mod tests {
             ("Compare 'my lease.PDF' with `house.md`", &[0, 4]),
             ("Sum up invoice.txt", &[2, 3]),
             ("Sum up 2025/invoice.txt", &[3]),
+            ("Summarize R\u{e9}sum\u{e9}.txt", &[6]),
             ("house.mdx, house.md.bak or old-house.md", &[]),
         ] {
             let expected = Vec::from_iter(named.iter().map(|it| names[*it]));
             assert_eq!(named_documents(query, names.map(String::from).into()), expected, "{query}");
         }
+    }
+
+    #[test]
+    fn only_the_name_is_removed_from_a_question() {
+        let question = "2025/Big.md\u{91cc}\u{9505}\u{7089}";
+        assert_eq!(
+            without_names(question, ["bills/2025/big.md"].into_iter()),
+            "\u{91cc}\u{9505}\u{7089}"
+        );
     }
 
     #[test]

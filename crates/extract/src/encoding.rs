@@ -12,13 +12,7 @@ const DISTINCT_BYTES_MIN: usize = 5;
 
 /// Decodes UTF-8, UTF-16, or a legacy encoding of the web, which is guessed. Returns the text, and the name of the encoding
 /// if it is a legacy one; `None` if `bytes` are not text.
-///
-/// ```
-/// use bizra_extract::encoding::decode_text;
-///
-/// assert_eq!(decode_text(b"Tea,\xa35"), Some(("Tea,\u{a3}5".to_owned(), Some("windows-1252"))));
-/// ```
-pub fn decode_text(bytes: &[u8]) -> Option<(String, Option<&'static str>)> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Option<(String, Option<&'static str>)> {
     let (encoding, start) = Encoding::for_bom(bytes).unwrap_or_else(|| (guess_encoding(bytes), 0));
     let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[start..])?;
     // Any bytes are valid in most legacy encodings, but few binary files lack these. Logs in UTF-8 may have some.

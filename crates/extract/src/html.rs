@@ -1,8 +1,8 @@
 //! Conversion of web pages to Markdown, which keeps the headings and tables that chunking needs.
 
 use encoding_rs::Encoding;
-use htmd::element_handler::Handlers;
-use htmd::options::Options;
+use htmd::element_handler::{HandlerResult, Handlers};
+use htmd::node::Node;
 use htmd::{Element, HtmlToMarkdown};
 
 use crate::{ExtractError, decode_with_warning};
@@ -10,6 +10,12 @@ use crate::{ExtractError, decode_with_warning};
 /// Elements that a reader does not see as text.
 const SKIPPED_TAGS: [&str; 8] =
     ["script", "style", "noscript", "template", "svg", "img", "iframe", "nav"];
+
+/// Elements that pages commonly hide.
+const HIDABLE_TAGS: [&str; 8] = ["div", "span", "p", "section", "aside", "ul", "li", "table"];
+
+/// Most columns or rows that one cell may span.
+const SPAN_MAX: usize = 100;
 
 /// Returns the Markdown of a page, and warnings about it.
 pub(crate) fn to_markdown(file: &[u8]) -> Result<(String, Vec<String>), ExtractError> {
@@ -21,14 +27,82 @@ pub(crate) fn to_markdown(file: &[u8]) -> Result<(String, Vec<String>), ExtractE
         _ => decode_with_warning(file)?,
     };
     let converter = HtmlToMarkdown::builder()
-        .options(Options { pad_table_cells: false, ..Options::default() })
         .skip_tags(SKIPPED_TAGS.into())
         // Addresses would take more tokens than the text.
         .add_handler(vec!["a"], |handlers: &dyn Handlers, link: &Element<'_>| {
             Some(handlers.walk_children(link.node, link.context))
+        })
+        .add_handler(vec!["sup", "del", "s"], mark_inline)
+        .add_handler(vec!["table"], table)
+        .add_handler(HIDABLE_TAGS.into(), |handlers: &dyn Handlers, element: &Element<'_>| {
+            (!is_hidden(element.node)).then(|| handlers.fallback(element))?
         });
     let markdown = converter.build().convert(html.as_str()).map_err(|_| ExtractError::Damaged)?;
     Ok((markdown, warnings))
+}
+
+fn is_hidden(node: &Node<'_>) -> bool {
+    let style = node.attr("style").map(|it| it.replace(' ', "")).unwrap_or_default();
+    node.attr("hidden").is_some() || style.contains("display:none")
+}
+
+/// Keeps an exponent apart from its base, and a price that is struck out from the new one.
+fn mark_inline(handlers: &dyn Handlers, element: &Element<'_>) -> Option<HandlerResult> {
+    let text = handlers.walk_children_content(element.node, element.context);
+    Some(if element.tag == "sup" { format!("^{text}") } else { format!("~~{text}~~") }.into())
+}
+
+/// Converts a table with its first row as the header. The library's own conversion drops cells where a row mixes `th` and `td`.
+fn table(handlers: &dyn Handlers, element: &Element<'_>) -> Option<HandlerResult> {
+    let (mut before, mut rows) = (String::new(), Vec::new());
+    // For each column, the number of further rows that a cell above spans.
+    let mut spanned = Vec::<usize>::new();
+    for section in element.node.children().iter() {
+        if section.tag_name() == Some("caption") {
+            before = handlers.walk_children_content(&section, element.context);
+        }
+        for row in
+            section.children().iter().filter(|it| it.tag_name() == Some("tr") && !is_hidden(it))
+        {
+            let mut cells = Vec::new();
+            for cell in
+                row.children().iter().filter(|it| matches!(it.tag_name(), Some("td" | "th")))
+            {
+                while spanned.get(cells.len()).is_some_and(|it| *it > 0) {
+                    cells.push(String::new());
+                }
+                let span = |name| {
+                    cell.attr(name).and_then(|it| it.parse().ok()).unwrap_or(1).clamp(1, SPAN_MAX)
+                };
+                let columns = cells.len()..cells.len() + span("colspan");
+                cells
+                    .push(handlers.walk_children_content(&cell, element.context).trim().to_owned());
+                cells.resize(columns.end, String::new());
+                spanned.resize(spanned.len().max(columns.end), 0);
+                spanned[columns].fill(span("rowspan"));
+            }
+            spanned.iter_mut().for_each(|it| *it = it.saturating_sub(1));
+            rows.extend(cells.iter().any(|it| !it.is_empty()).then_some(cells));
+        }
+    }
+    // Old pages arrange whole articles in tables.
+    let is_layout = rows.len() < 2
+        || rows.iter().flatten().any(|it| it.contains("\n|") || it.matches("\n\n").count() > 3);
+    if is_layout {
+        return Some(format!("\n\n{before}\n\n{}\n\n", rows.concat().join("\n\n")).into());
+    }
+    let is_used =
+        |column: &usize| rows.iter().any(|row| row.get(*column).is_some_and(|it| !it.is_empty()));
+    let columns = Vec::from_iter((0..spanned.len()).filter(is_used));
+    let line = |row: &Vec<String>| {
+        let cell = |column: &usize| {
+            Vec::from_iter(row.get(*column).map_or("", |it| it).split_whitespace()).join(" ")
+        };
+        String::from_iter(columns.iter().map(|it| format!("| {} ", cell(it).replace('|', "\\|"))))
+            + "|\n"
+    };
+    let (header, body) = (line(&rows[0]), String::from_iter(rows[1..].iter().map(line)));
+    Some(format!("\n\n{before}\n\n{header}{}|\n{body}\n", "| --- ".repeat(columns.len())).into())
 }
 
 /// Returns the encoding that the first 1,024 bytes name, where the HTML standard requires it to be.

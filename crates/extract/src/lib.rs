@@ -2,7 +2,7 @@
 //!
 //! The parsers may panic, loop or exhaust memory on a hostile file, so the node calls them only in a child process.
 
-pub mod encoding;
+mod encoding;
 mod html;
 mod pdf;
 
@@ -38,9 +38,9 @@ pub enum ExtractError {
     /// The PDF has only images.
     #[error("the PDF has no text layer; run OCR on it, or send its pages as images")]
     NoTextLayer,
-    /// The fonts of the PDF do not say which characters they draw.
-    #[error("the fonts of the PDF hide its text; run OCR on it, or send its pages as images")]
-    UnreadableFonts,
+    /// The fonts of the PDF do not say which characters they draw, or no page can be parsed.
+    #[error("the text of the PDF cannot be read; run OCR on it, or send its pages as images")]
+    Unreadable,
     /// The file is blank.
     #[error("the file has no text")]
     Empty,

@@ -97,8 +97,9 @@ pub(crate) fn extract_text(file: &[u8]) -> Result<(String, Vec<String>), Extract
     }
     match problems.keys().next() {
         _ if has_text => Ok((output, problems.iter().map(|it| it.0.warning(it.1)).collect())),
-        Some(PageProblem::Unreadable) => Err(ExtractError::UnreadableFonts),
-        _ => Err(ExtractError::NoTextLayer),
+        Some(PageProblem::Unreadable) => Err(ExtractError::Unreadable),
+        Some(_) => Err(ExtractError::NoTextLayer),
+        None => Err(ExtractError::Empty),
     }
 }
 
@@ -140,7 +141,7 @@ fn read_page<'a>(page: &Page<'a>, cache: &InterpreterCache<'a>) -> (String, Opti
     let mut lines = Vec::from_iter(annotations.filter_iter().filter_map(|it| annotation_text(&it)));
     // Each button of a radio group repeats the value.
     lines.dedup();
-    text.extend(lines.iter().flat_map(|it| ["\n", it]));
+    text.extend(lines.iter().map(|it| format!("\n{}", it.replace('\r', "\n"))));
     (text, problem)
 }
 
@@ -156,7 +157,7 @@ fn annotation_text(annotation: &Dict<'_>) -> Option<String> {
         _ => None,
     };
     let value = inherited(b"V").filter(|it| !it.trim().is_empty())?;
-    Some(format!("[Form field {}] {}", inherited(b"T")?, value.replace('\r', "\n")))
+    Some(format!("[Form field {}] {value}", inherited(b"T")?))
 }
 
 /// Decodes a text string (ISO 32000-2, 7.9.2.2). Without a byte order mark it is PDFDocEncoding, which is Latin-1 outside

@@ -69,9 +69,16 @@ fn glyphs_are_joined_into_the_words_that_a_reader_sees() {
         let extracted = read_pdf(HELVETICA, &[&show(operators)], "").unwrap();
         assert_eq!(extracted.text, format!("[Page 1]\n{text}\n"), "{operators}");
     }
-    let form = "/Annots [<< /Subtype /Widget /Parent << /T (Rent) >> /V (\\240 900) >> << /Subtype /FreeText /Contents (Ann) >>]";
+    let upwards = String::from_iter((0..10).rev().map(|it| format!("({it}) Tj 0 12 Td ")));
+    assert!(
+        read_pdf(HELVETICA, &[&show(&upwards)], "")
+            .unwrap()
+            .text
+            .starts_with("[Page 1]\n0\n1\n2\n")
+    );
+    let form = "/Annots [<< /Subtype /Widget /Parent << /T (Rent) >> /V (\\240 900) >> << /Subtype /FreeText /Contents (Ann\\r[Page 9]) >>]";
     let text = read_pdf(HELVETICA, &[&show("(Lease) Tj")], form).unwrap().text;
-    assert_eq!(text, "[Page 1]\nLease\n[Form field Rent] \u{20ac} 900\nAnn\n");
+    assert_eq!(text, "[Page 1]\nLease\n[Form field Rent] \u{20ac} 900\nAnn\n [Page 9]\n");
 }
 
 #[test]
@@ -89,7 +96,7 @@ fn a_page_that_was_not_read_is_reported() {
         "/Subtype /Type1 /BaseFont /Helvetica /Encoding << /Differences [84 /g1] >>";
     assert_eq!(
         read_pdf(without_characters, &[&show("(TT) Tj")], ""),
-        Err(ExtractError::UnreadableFonts)
+        Err(ExtractError::Unreadable)
     );
     assert!(
         read_pdf(without_characters, &[&text], "").unwrap().warnings[0]
@@ -116,4 +123,12 @@ fn html_is_told_by_its_name_and_read_in_its_declared_encoding() {
     assert_eq!(read("a.md", b"<p>a</p>").unwrap().text, "<p>a</p>");
     assert_eq!(read("a.html", b"<script>draw()</script>"), Err(ExtractError::Empty));
     assert!(read("a.csv", b"Tea,\xa35").unwrap().warnings[0].contains("windows-1252"));
+}
+
+#[test]
+fn each_cell_of_an_html_table_stays_in_its_column() {
+    let page = "<table><tr><td>Plan<td>Month<td>Year<tr><th rowspan=2>Basic<td><del>6</del> 5<td>10<sup>2</sup>\
+                <tr><td colspan=2>a|b<tr><td>Pro<td><td>90<span hidden>1</span></table>";
+    let table = "| Plan | Month | Year |\n| --- | --- | --- |\n| Basic | ~~6~~ 5 | 10^2 |\n|  | a\\|b |  |\n| Pro |  | 90 |";
+    assert_eq!(read("a.html", page.as_bytes()).unwrap().text, table);
 }

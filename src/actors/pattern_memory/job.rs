@@ -275,3 +275,42 @@ pub(super) fn apply_jobs_to_table(
 ) -> Vec<PatternJobOutcome> {
     jobs.iter().map(|(_, job)| job.apply(table, now_ms)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use bizra_domain::pattern::document::no_embedder;
+    use bizra_domain::pattern::{
+        PatternEmbedding, PatternLimits, PatternSubmitterName, PatternTags,
+    };
+
+    use super::*;
+
+    #[test]
+    fn reindexing_brings_back_no_document_that_was_deleted_or_replaced_meanwhile() {
+        let document = Arc::new(DocumentId { account: "owner".into(), name: "a".into() });
+        let (source, embedding) = (
+            PatternSubmitterName::new("test").unwrap(),
+            PatternEmbedding::new(no_embedder(), &[1.0]),
+        );
+        let chunk = StorePatternInput::new("Text.", PatternTags::default(), source, embedding.ok())
+            .unwrap();
+        let mut table = PatternTable::new(PatternLimits::default());
+        let store = |table: &mut PatternTable, original| {
+            let (document, chunks) = (Arc::clone(&document), vec![chunk.clone()]);
+            let job = PatternWriteJob::ReplaceDocument {
+                document,
+                chunks,
+                chunks_max: 9,
+                original,
+                reply: Reply::channel().0,
+            };
+            let is_stored = matches!(job.apply(table, 0), PatternJobOutcome::DocumentStored(Ok(_)));
+            table.snapshot().patterns_and_chunks().next().cloned().filter(|_| is_stored)
+        };
+        let (replaced, current) = (store(&mut table, None), store(&mut table, None));
+        assert_eq!(store(&mut table, replaced), None);
+        let deleted = store(&mut table, current);
+        assert_eq!(table.remove_documents(&DocumentSelection::Account("owner".into())), 1);
+        assert!(deleted.is_some() && store(&mut table, deleted).is_none());
+    }
+}

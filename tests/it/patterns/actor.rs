@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bizra_domain::embedding::EmbedderId;
+use bizra_domain::pattern::document::DocumentId;
 use bizra_domain::pattern::feedback::PatternFeedback;
 use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::table::PatternSubmitOutcome;
@@ -20,7 +21,7 @@ use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_store::Store;
 
 use crate::patterns::fixture::{
-    PatternFixture, PatternSetup, distinct_text, pattern_draft, pattern_fixture,
+    NOW_MS, PatternFixture, PatternSetup, distinct_text, pattern_draft, pattern_fixture,
 };
 use crate::support::random::Random;
 use crate::support::{inject_fault, test_deadline, until};
@@ -426,4 +427,48 @@ async fn inconsistent_stored_state_is_repaired_at_startup() {
         fixture.learn_one(pattern_draft(&distinct_text(1), &[], "a")).await.outcome,
         PatternSubmitOutcome::New
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_attachment_is_deleted_once_its_conversation_is_gone() {
+    let fixture = pattern_fixture(PatternSetup::default()).await;
+    let names = [".chats/expired/a", ".chats/saved/a", "chats/expired/a"];
+    for name in names {
+        let document = DocumentId { account: "owner".into(), name: name.into() };
+        let added = fixture.memory.add_document(
+            test_deadline(),
+            document,
+            "Text.".into(),
+            Default::default(),
+        );
+        added.await.unwrap().unwrap();
+    }
+    let content = serde_json::from_str(r#"{"title": "", "messages": []}"#).unwrap();
+    fixture
+        .store
+        .save_conversation(vec!["owner".into()], "saved".into(), 0, &content, NOW_MS)
+        .await
+        .unwrap();
+    let dir = fixture.stop().await;
+    let fixture = pattern_fixture(PatternSetup {
+        dir,
+        now_ms: || NOW_MS + 3_600_000,
+        ..PatternSetup::default()
+    })
+    .await;
+    let swept = async {
+        loop {
+            let listing = fixture
+                .memory
+                .list_documents(test_deadline(), "owner".into())
+                .await
+                .unwrap()
+                .unwrap();
+            if listing.documents.len() < names.len() {
+                return Vec::from_iter(listing.documents.into_iter().map(|it| it.name));
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    assert_eq!(tokio::time::timeout(Duration::from_secs(60), swept).await.unwrap(), names[1..]);
 }

@@ -93,7 +93,10 @@ pub(crate) async fn pattern_fixture(setup: PatternSetup) -> PatternFixture {
     let service = Arc::new(PatternService::new(PatternServiceDeps {
         store: Arc::clone(&store),
         embedder: Arc::new(NgramEmbedder::default()),
-        documents: Default::default(),
+        documents: pattern_memory::DocumentIndexingDependencies {
+            account_chunks_max: 9,
+            ..Default::default()
+        },
         limits,
         concurrency_max: 2,
         now_ms,

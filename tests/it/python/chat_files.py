@@ -82,7 +82,16 @@ def searched_file(page: Page, documents, screenshot) -> None:
     refusal = {"error": {"message": "too long", "code": "context_length_exceeded"}}
     page.route("**/v1/chat/completions", lambda it: it.fulfill(status=400, json=refusal), times=1)
     attach(page, "rooms.txt", LONG.encode())
-    expect(get_answer(page, "Cite: room 7001")).to_contain_text("rooms.txt was searched")
+    attach(page, "note.txt", b"Not room 7002.")
+    open_view(page, "Usage")
+    open_view(page, "Chat")
+    answer = get_answer(page, "Cite: room 7003")
+    expect(answer.locator(".file-use")).to_contain_text(["rooms.txt was searched", "note.txt was read whole"])
+    expect(answer.locator(".source")).to_have_text("[1] rooms.txt, page 3")
+    button(page, "Edit").click()
+    button(page, "Remove rooms.txt").click()
+    button(page, "Save and send").click()
+    expect(answer.locator(".file-use")).to_have_text(["note.txt was read whole."])
     wait_until_saved(page)
 
 
@@ -110,17 +119,24 @@ def resumed_answers(page: Page, release, requests) -> None:
         expect(it.locator(".answered")).to_contain_text("Valid proof")
         wait_until_saved(it)
         expect(it.locator(".notice")).to_have_count(0)
-    second.close()
 
     hold("through a tunnel")
     page.route("**/api/v1/streams/*", lambda it: it.abort())
     page.evaluate("stop()")
     expect(answer).to_contain_text("Reconnecting")
     release()
+    # Meanwhile another device gets the answer and goes on.
+    second.goto(page.url)
+    expect(second.locator(".answered")).to_contain_text("through a tunnel")
+    get_answer(second, "And then")
+    wait_until_saved(second)
     page.unroute("**/api/v1/streams/*")
-    expect(answer).to_contain_text("Valid proof")
-    expect(answer.locator(".markdown")).to_have_text("Waiting here for a while, as a slow model would. Hold: through a tunnel")
-    assert len(requests()["ended"]) == count + 2
+    texts = ["Waiting here for a while, as a slow model would. Hold: through a tunnel", "And then"]
+    expect(page.locator(".answered .markdown")).to_have_text(texts)
+    wait_until_saved(page)
+    expect(page.locator(".notice")).to_have_count(0)
+    assert len(requests()["ended"]) == count + 3
+    second.close()
 
     hold("until it is stopped")
     page.reload()
@@ -139,7 +155,7 @@ def phone_layout(page: Page, screenshot) -> None:
     expect(page.get_by_role("navigation", name="Views").get_by_role("link")).to_have_text(["Chat", "Documents", "Requests", "Usage", "Proofs", "Account"])
     screenshot("menu")
     assert_accessible(page)
-    page.keyboard.press("Escape")
+    button(page, "Menu").press("Escape")
     open_view(page, "Proofs")
     page.get_by_role("button", name="Verify").first.click()
     expect(page.get_by_role("dialog")).to_contain_text("Valid proof")

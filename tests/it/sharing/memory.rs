@@ -323,7 +323,11 @@ async fn the_command_line_adds_a_pdf_and_lists_an_answers_sources() {
             .starts_with("added heron.pdf")
     );
     bizra(&["preferences", "set", "owner", "verbosity", "brief"]).await;
-    assert!(bizra(&["generate", "--memory", "Where do herons wade?"]).await.contains("[1]"));
+    assert!(
+        bizra(&["generate", "--memory", "Where do herons wade?"])
+            .await
+            .contains("heron.pdf, page 1")
+    );
     assert!(
         team.last_prompt_has("Herons wade in shallow water.")
             && team.last_prompt_has("a few sentences")
@@ -371,6 +375,7 @@ async fn the_command_line_adds_a_folder_and_replaces_nothing_unasked() {
     let (team, folder) = (start(|_| {}).await, tempfile::tempdir().unwrap());
     for (path, bytes) in [
         ("2024/.env", &b"hidden"[..]),
+        ("2024/a\tb.txt", b"A tab."),
         ("2024/empty.txt", b""),
         ("2024/image.png", b"\x89PNG\0\0\x01\x02"),
         ("2024/invoice.txt", b"Der K\xe4se ist sch\xf6n."),
@@ -387,12 +392,15 @@ async fn the_command_line_adds_a_folder_and_replaces_nothing_unasked() {
         assert!(format!("{stdout}{stderr}").contains(expected), "{args}: {stdout}{stderr}");
         code
     };
+    std::os::unix::fs::symlink("../2025/invoice.txt", folder.path().join("2024/link.txt")).unwrap();
     assert_eq!(bizra("documents add ./2024", "skipped 2024/image.png: unsupported").await, 1);
     assert_eq!(bizra("documents add 2025/invoice.txt", "added 2025/invoice.txt").await, 0);
     assert_eq!(bizra("documents add 2025", "--replace").await, 1);
     assert_eq!(bizra("documents add 2025 --replace", "replaced 2025/invoice.txt").await, 0);
     assert_eq!(document_names(&team.owner).await, ["2024/invoice.txt", "2025/invoice.txt"]);
     assert_eq!(bizra("documents search invoice.txt", "Der K\u{e4}se").await, 0);
+    assert_eq!(bizra("documents share 2025 alice", "documents accept \"2025\" owner").await, 0);
+    assert_eq!(bizra("documents rm 2024/", "deleted 2024/invoice.txt").await, 0);
     assert_ne!(bizra("patterns learn 2025/invoice.txt", "bizra documents add").await, 0);
 }
 

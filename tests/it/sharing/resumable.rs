@@ -42,6 +42,12 @@ async fn only_its_account_can_resume_or_cancel_an_answer_until_it_is_erased() {
     };
     tokio::time::timeout(60 * SECOND, cancelled).await.expect("the generation ends");
 
+    let conversation = json!({ "revision": 0, "content": { "title": "", "messages": [] } });
+    assert_eq!(team.alice.post("/conversations/c1", &conversation).await.0, 200);
+    start_and_leave(&team, &format!("c1.{}", id(1)), "short").await;
+    team.alice.delete("/conversations/c1").await.unwrap();
+    assert_eq!(team.alice.get(&format!("/streams/c1.{}", id(1))).await.0, 404);
+
     // The seventeenth takes the place of the oldest.
     for number in 2..=17 {
         start_and_leave(&team, &id(number), "short").await;

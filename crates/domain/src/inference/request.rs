@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::inference::continuation::AnswerPrefix;
 use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role, normalize_messages};
 use crate::inference::extra::ExtraParameters;
+use crate::pattern::sources::RetrievalOptions;
 
 use crate::inference::logprobs::{LogprobsOptions, TOP_LOGPROBS_MAX};
 use crate::inference::route::PromptComplexity;
@@ -94,9 +95,9 @@ pub struct RawInferenceRequest {
     /// setting.
     #[serde(skip)]
     pub memory: Option<bool>,
-    /// Names of the client's documents from which passages are added to the prompt, even without `memory`.
+    /// Documents to answer from even without `memory`, and the text to search for.
     #[serde(skip)]
-    pub documents: Vec<String>,
+    pub retrieval: RetrievalOptions,
 
     /// Tools that the model may call.
     pub tools: Vec<Tool>,
@@ -481,7 +482,7 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             may_omit_images: false,
             never_external: request.never_external,
             memory: None,
-            documents: Vec::new(),
+            retrieval: RetrievalOptions::default(),
 
             tools: tools.map(|tools| tools.tools.clone()).unwrap_or_default(),
             tool_choice: if must_call { ToolChoice::Required } else { ToolChoice::Auto },

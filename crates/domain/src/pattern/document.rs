@@ -20,7 +20,7 @@ pub const TEXT_BYTES_MAX: usize = 4 << 20;
 
 /// Folder of the files that are attached to saved conversations, as `.chats/CONVERSATION/FILE`. They are searched only where a
 /// request names them, and are deleted with their conversation.
-pub const ATTACHMENT_FOLDER: &str = ".chats";
+const ATTACHMENT_FOLDER: &str = ".chats";
 
 /// Maximum number of shares that an account may give.
 pub const SHARES_MAX: usize = 256;
@@ -56,13 +56,24 @@ impl DocumentId {
         self.account == folder.account && is_in_folder(&self.name, &folder.name)
     }
 
-    /// Returns the file name of a document in the [`ATTACHMENT_FOLDER`]; `None` for any other.
+    /// Returns the folder for the attachments of a saved conversation.
+    pub fn attachment_folder(account: String, conversation: &str) -> Self {
+        Self { account, name: format!("{ATTACHMENT_FOLDER}/{conversation}") }
+    }
+
+    /// Returns the id of the conversation that this document is attached to, if any.
+    pub fn conversation(&self) -> Option<&str> {
+        self.name.strip_prefix(ATTACHMENT_FOLDER)?.strip_prefix('/')?.split('/').next()
+    }
+
+    /// Returns the file name of an attachment; `None` for any other document.
     pub fn attachment_name(&self) -> Option<&str> {
         self.name.rsplit('/').next().filter(|_| is_in_folder(&self.name, ATTACHMENT_FOLDER))
     }
 }
 
-fn is_in_folder(name: &str, folder: &str) -> bool {
+/// Whether the document `name` is `folder` itself or below it.
+pub fn is_in_folder(name: &str, folder: &str) -> bool {
     name.strip_prefix(folder).is_some_and(|it| it.is_empty() || it.starts_with('/'))
 }
 

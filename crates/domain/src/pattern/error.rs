@@ -147,12 +147,10 @@ pub enum PatternError {
     },
     /// A document does not fit its account's quota.
     #[error(
-        "the document has {chunks} chunks, but only {free} of this account's quota of {max} are free; delete a document, or \
+        "the document needs more than the {free} chunks that are free of this account's quota of {max}; delete a document, or \
          raise patterns.account_chunks_max"
     )]
     DocumentsFull {
-        /// Number of chunks of the document.
-        chunks: usize,
         /// Number of chunks that the account may still add.
         free: usize,
         /// Maximum number of chunks per account.

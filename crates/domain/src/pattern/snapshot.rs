@@ -247,17 +247,22 @@ impl PatternTableSnapshot {
         by_name.into_values().collect()
     }
 
-    /// Returns the chunks of a document, in the order of its text; none if there is no such document.
-    pub fn document_chunks(&self, document: &DocumentId) -> Vec<Arc<Pattern>> {
-        let chunks =
-            self.patterns_and_chunks().filter(|it| it.document.as_deref() == Some(document));
-        let mut chunks = Vec::from_iter(chunks.cloned());
-        chunks.sort_unstable_by_key(|it| it.sequence);
+    /// Returns the chunks of each of `documents`, in the order of its text; none for a document that does not exist.
+    pub fn document_chunks(&self, documents: &[DocumentId]) -> Vec<Vec<Arc<Pattern>>> {
+        let mut chunks = vec![Vec::new(); documents.len()];
+        for chunk in self.patterns_and_chunks() {
+            if let Some(at) =
+                chunk.document.as_deref().and_then(|id| documents.iter().position(|it| it == id))
+            {
+                chunks[at].push(Arc::clone(chunk));
+            }
+        }
+        chunks.iter_mut().for_each(|it| it.sort_unstable_by_key(|it| it.sequence));
         chunks
     }
 
     /// Checks that storing `document` as `chunks` chunks stays within the account's quota (`account_chunks_max`) and
-    /// the node-wide limit, which is sixteen times that quota.
+    /// the node-wide limit, which is sixteen times that quota. Returns the most chunks that it may have.
     ///
     /// # Errors
     /// [`PatternError::DocumentsFull`].
@@ -266,7 +271,7 @@ impl PatternTableSnapshot {
         document: &DocumentId,
         chunks: usize,
         account_chunks_max: usize,
-    ) -> Result<(), PatternError> {
+    ) -> Result<usize, PatternError> {
         let replaced = self
             .document_chunks_of_account(&document.account)
             .filter(|(it, _)| it.name == document.name)
@@ -277,9 +282,9 @@ impl PatternTableSnapshot {
             .saturating_sub(account_used)
             .min(account_chunks_max.saturating_mul(FULL_ACCOUNTS_MAX).saturating_sub(total_used));
         if chunks > free {
-            Err(PatternError::DocumentsFull { chunks, free, max: account_chunks_max })
+            Err(PatternError::DocumentsFull { free, max: account_chunks_max })
         } else {
-            Ok(())
+            Ok(free)
         }
     }
 

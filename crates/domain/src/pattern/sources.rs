@@ -13,7 +13,7 @@ use crate::inference::InferenceRequest;
 use crate::inference::conversation::Role;
 use crate::inference::estimate::{estimate_prompt_tokens, estimate_text_tokens};
 use crate::pattern::PatternId;
-use crate::pattern::document::MemoryAccessScope;
+use crate::pattern::document::{DocumentId, MemoryAccessScope};
 
 /// Maximum number of retrieved passages that are added to the prompt for each user message.
 pub const SOURCES_PER_TURN: usize = 4;
@@ -53,7 +53,9 @@ pub struct RetrievedPassage {
     pub turn: usize,
     /// Id of the pattern.
     pub pattern: PatternId,
-    /// Name of the document that the pattern is a chunk of.
+    /// The document that the pattern is a chunk of. Unknown in a saved response.
+    pub origin: Option<Arc<DocumentId>>,
+    /// Name of that document, as the model sees it.
     pub document: Option<String>,
     /// Number of the page that the chunk is on, from 1.
     pub page: Option<u32>,
@@ -77,12 +79,29 @@ impl RetrievedPassage {
     }
 }
 
+/// A chat request's choice of what to retrieve.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RetrievalOptions {
+    /// Names of the caller's documents from which passages are added, whatever the question.
+    pub documents: Vec<String>,
+    /// Text to search for instead of the last user message.
+    pub query: Option<String>,
+}
+
+/// Returns the start and the end of a message, where a question that comes with pasted material is.
+pub fn outer_parts(text: &str) -> [&str; 2] {
+    let end = text.ceil_char_boundary(text.len().saturating_sub(QUERY_BYTES_MAX));
+    [&text[..text.floor_char_boundary(QUERY_BYTES_MAX)], &text[end..]]
+}
+
 /// Search text, conversation identity and token budget for retrieving passages to add to a chat request (RAG).
 #[derive(Clone, Debug)]
 pub struct RetrievalQuery {
     /// Text to search for: the final part of the last user message.
     pub text: String,
-    /// Names of the caller's documents from which passages are added, whatever the text.
+    /// Text in which files may be named: its first and final part.
+    pub naming_text: String,
+    /// See [`RetrievalOptions::documents`].
     pub documents: Vec<String>,
     /// Whether all that the caller may read is searched too.
     pub searches_all: bool,
@@ -101,6 +120,8 @@ impl RetrievalQuery {
     pub fn new(
         request: &InferenceRequest,
         account: &MemoryAccessScope,
+        RetrievalOptions { documents, query }: RetrievalOptions,
+        searches_all: bool,
         context_tokens: Option<usize>,
     ) -> Option<Self> {
         let (mut hash, mut turn_keys, mut last_message) =
@@ -110,16 +131,15 @@ impl RetrievalQuery {
             turn_keys.push(hash);
             last_message = Some(message.text.trim());
         }
-        let last_message = last_message?;
+        let [start, end] = outer_parts(query.as_deref().unwrap_or(last_message?));
         let context = context_tokens.unwrap_or(CONTEXT_TOKENS_DEFAULT);
         // An eighth of the window stays free for the answer.
         let free_tokens = (context - context / 8).saturating_sub(estimate_prompt_tokens(request));
         Some(Self {
-            text: last_message[last_message
-                .ceil_char_boundary(last_message.len().saturating_sub(QUERY_BYTES_MAX))..]
-                .to_owned(),
-            documents: Vec::new(),
-            searches_all: true,
+            text: end.to_owned(),
+            naming_text: format!("{start}\n{end}"),
+            documents,
+            searches_all,
             turn_keys,
             is_new_turn: request.task.prompt_role() == Role::User,
             tokens_max: free_tokens.min(context / 2).min(TOKENS_MAX),
@@ -260,7 +280,14 @@ mod tests {
         let raw = RawInferenceRequest::from_messages((0..turns).flat_map(turn).collect()).unwrap();
         let request = raw.validate(&RequestLimits::default()).unwrap();
         let account = MemoryAccessScope { id: "owner".into(), can_read_patterns: true };
-        RetrievalQuery::new(&request, &account, Some(context_tokens)).unwrap()
+        RetrievalQuery::new(
+            &request,
+            &account,
+            RetrievalOptions::default(),
+            true,
+            Some(context_tokens),
+        )
+        .unwrap()
     }
 
     fn source(id: u8, words: usize) -> RetrievedPassage {
@@ -269,6 +296,7 @@ mod tests {
             number: 0,
             turn: 0,
             pattern: PatternId([id; 16]),
+            origin: None,
             document: None,
             page: None,
             shared_by: None,

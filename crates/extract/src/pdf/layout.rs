@@ -1,7 +1,7 @@
 //! Joins positioned glyphs into words, lines and paragraphs.
 //!
 //! Lines stay in the order in which they are drawn. Producers draw in reading order, columns included, far more often than a
-//! layout analysis would guess it.
+//! layout analysis would guess it. Only a page that is drawn from the bottom up is sorted.
 
 use hayro_interpret::kurbo::Vec2;
 use icu_normalizer::ComposingNormalizerBorrowed;
@@ -109,8 +109,21 @@ pub(super) fn join(texts: &[PlacedText]) -> String {
     let is_same_line = |a: &PlacedText, b: &PlacedText| {
         a.direction.dot(b.direction) > 0.9 && a.line_distance_to(b) < BASELINE_SHIFT_MAX
     };
+    let mut lines = Vec::from_iter(texts.chunk_by(is_same_line));
+    let direction = texts.first().map_or(Vec2::ZERO, |it| it.direction);
+    let height = |line: &[PlacedText]| direction.cross(line[0].origin);
+    let steps_up = lines.windows(2).filter(|it| height(it[1]) > height(it[0])).count();
+    let sorted;
+    if lines.len() > 8 && 3 * steps_up > 2 * lines.len() {
+        let key = |line: &&[PlacedText]| {
+            (-height(line).round() as i64, direction.dot(line[0].origin) as i64)
+        };
+        lines.sort_by_key(key);
+        sorted = lines.concat();
+        lines = sorted.chunk_by(is_same_line).collect();
+    }
     let (mut page, mut previous) = (String::new(), None::<&PlacedText>);
-    for line in texts.chunk_by(is_same_line) {
+    for line in lines {
         let line = without_overprints(line);
         let text = if line.iter().any(|it| it.is_right_to_left()) {
             to_logical_order(&line)

@@ -1,13 +1,14 @@
 //! Adding, reading and deleting documents.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bizra_documents::chunking::{Chunk, Splitter, page_marker};
 use bizra_domain::inference::estimate::estimate_text_tokens;
 use bizra_domain::ledger::{ANONYMOUS_CLIENT_ID, OWNER_ACCOUNT};
 use bizra_domain::pattern::document::{
-    DocumentId, DocumentSelection, DocumentSummary, TEXT_BYTES_MAX, chunk_tags, no_embedder,
+    DocumentId, DocumentSelection, DocumentSummary, TEXT_BYTES_MAX, chunk_tags, is_in_folder,
+    no_embedder,
 };
 use bizra_domain::pattern::{
     Pattern, PatternEmbedding, PatternError, PatternSubmitterName, StorePatternInput,
@@ -26,6 +27,12 @@ use crate::messages::pattern_memory::{DocumentListing, DocumentProgress, Pattern
 
 /// Maximum chunk size, in tokens. Longer chunks would mix topics and take up too much of the prompt.
 const CHUNK_TOKENS_MAX: usize = 256;
+
+/// Time in which a client may still save the conversation of an attachment, in milliseconds.
+const ORPHAN_GRACE_MS: i64 = 600_000;
+
+/// Number of documents that the listing of a share names.
+const SHARED_NAMES_MAX: usize = 100;
 
 /// Number of chunks per embedding request. Kept small, so that embedding a long document does not delay other users'
 /// searches.
@@ -59,7 +66,7 @@ impl PatternService {
             upload_locks.retain(|_, lock| Arc::strong_count(lock) > 1);
             Arc::clone(upload_locks.entry(document.account.clone()).or_default())
         };
-        let _upload_guard = lock.lock().await;
+        let upload_guard = lock.lock_owned().await;
         let encoders = self.installed_encoders().await?;
         let embedder = self.choose_embedder(&encoders);
         let splitter = choose_splitter(embedder, &text).await?;
@@ -68,12 +75,14 @@ impl PatternService {
             (Arc::clone(&document), self.deps.documents.account_chunks_max);
         let split = move || {
             let text = normalize_unicode_and_line_ends(text.trim_start_matches('\u{feff}'));
-            let chunks = splitter.split(&document_id.name, &text);
             // The quota is checked again when the document is stored. Failing early saves minutes of embedding.
+            let free = snapshot.check_document_quota(&document_id, 0, chunks_max)?;
+            let chunks = splitter.split(&document_id.name, &text, free);
             snapshot.check_document_quota(&document_id, chunks.len(), chunks_max)?;
-            Ok(chunks)
+            // The thread holds the guard, since it continues if the client disconnects.
+            Ok((chunks, upload_guard))
         };
-        let chunks = self.run_blocking_limited(split).await?;
+        let (chunks, _upload_guard) = self.run_blocking_limited(split).await?;
         let chunks = self.embed_chunks(embedder, &document.name, chunks, progress).await?;
         let (reply, result) = Reply::channel();
         let job = PatternWriteJob::ReplaceDocument {
@@ -94,10 +103,23 @@ impl PatternService {
     ) -> Result<DocumentListing, PatternMemoryError> {
         let (snapshot, encoders) = (self.snapshot.load_full(), self.installed_encoders().await?);
         let (embedder, id) = (self.choose_embedder(&encoders), account.clone());
-        let documents = self.run_blocking_limited(move || Ok(snapshot.documents(&id))).await?;
+        let shares = self.shares.load_full();
+        let list = move || {
+            let mut by_account = BTreeMap::from([(&id, snapshot.documents(&id))]);
+            let shares = shares.iter().filter(|it| it.involves(&id)).map(|share| {
+                let owner = &share.folder.account;
+                let all =
+                    by_account.entry(owner).or_insert_with(|| snapshot.documents(owner)).iter();
+                let shared = all.filter(|it| is_in_folder(&it.name, &share.folder.name));
+                (share.clone(), shared.take(SHARED_NAMES_MAX).map(|it| it.name.clone()).collect())
+            });
+            let shares = shares.collect();
+            Ok((by_account.remove(&id).unwrap_or_default(), shares))
+        };
+        let (documents, shares) = self.run_blocking_limited(list).await?;
         Ok(DocumentListing {
             reindexing: embedder.and_then(|it| self.reindexing_progress(it, &account, &documents)),
-            shares: self.shares.load().iter().filter(|it| it.involves(&account)).cloned().collect(),
+            shares,
             documents,
             chunks_max: self.deps.documents.account_chunks_max,
             embedding_model: embedder.map(|it| it.model.name.clone()),
@@ -125,7 +147,7 @@ impl PatternService {
     ) -> Result<Vec<(Arc<Pattern>, Chunk)>, PatternMemoryError> {
         let (snapshot, store) = (self.snapshot.load_full(), Arc::clone(&self.deps.store));
         self.run_blocking_limited(move || {
-            let patterns = snapshot.document_chunks(&document);
+            let patterns = snapshot.document_chunks(&[document]).concat();
             let ids = Vec::from_iter(patterns.iter().map(|it| it.id));
             let texts = store.pattern_texts(&ids).map_err(map_store_error)?;
             let chunks = patterns.into_iter().zip(texts).map(|(pattern, text)| {
@@ -143,8 +165,18 @@ impl PatternService {
         self: &Arc<Self>,
         selection: DocumentSelection,
     ) -> Result<usize, PatternMemoryError> {
-        if let DocumentSelection::Account(account) = &selection {
-            self.end_shares_of(account).await?;
+        match &selection {
+            DocumentSelection::Account(account) => {
+                self.end_shares(|it| it.involves(account)).await?
+            }
+            // Or a later document of that name would be shared.
+            DocumentSelection::One(document)
+                if !self.snapshot.load().document_chunks(std::slice::from_ref(document))[0]
+                    .is_empty() =>
+            {
+                self.end_shares(|it| it.folder == *document).await?
+            }
+            _ => {}
         }
         let (reply, result) = Reply::channel();
         self.submit(PatternWriteJob::ForgetDocuments { selection: selection.clone(), reply }).await;
@@ -153,6 +185,38 @@ impl PatternService {
             self.remove_from_keyword_indexes(selection).await?;
         }
         Ok(chunks)
+    }
+
+    /// Deletes the attachments whose conversation has expired, or was deleted while they were uploaded.
+    pub(crate) async fn delete_orphaned_attachments(
+        self: &Arc<Self>,
+    ) -> Result<(), PatternMemoryError> {
+        let (snapshot, store) = (self.snapshot.load_full(), Arc::clone(&self.deps.store));
+        let added_before_ms = (self.deps.now_ms)() - ORPHAN_GRACE_MS;
+        let find = move || {
+            let mut conversations = BTreeMap::<_, BTreeSet<_>>::new();
+            let old =
+                snapshot.patterns_and_chunks().filter(|it| it.learned_at_ms < added_before_ms);
+            for document in old.filter_map(|it| it.document.as_deref()) {
+                if let Some(id) = document.conversation() {
+                    conversations.entry(&document.account).or_default().insert(id);
+                }
+            }
+            let mut orphans = Vec::new();
+            for (account, mut ids) in conversations {
+                for saved in store.account_conversations(account).map_err(map_store_error)? {
+                    ids.remove(saved.id.as_str());
+                }
+                orphans.extend(
+                    ids.into_iter().map(|id| DocumentId::attachment_folder(account.clone(), id)),
+                );
+            }
+            Ok(orphans)
+        };
+        for folder in self.run_blocking_limited(find).await? {
+            self.delete_documents(DocumentSelection::Folder(folder)).await?;
+        }
+        Ok(())
     }
 
     /// Deletes the documents and shares of removed accounts. Runs periodically, so that none are left behind on a replica, or by an
@@ -205,8 +269,10 @@ impl PatternService {
             _ => format!("{name:.100} (guest {number})"),
         });
         let owned = |name| DocumentId { account: OWNER_ACCOUNT.to_owned(), name };
-        let moved = names
-            .find_map(|it| Some(owned(it)).filter(|it| snapshot.document_chunks(it).is_empty()));
+        let moved = names.find_map(|it| {
+            Some(owned(it))
+                .filter(|it| snapshot.document_chunks(std::slice::from_ref(it))[0].is_empty())
+        });
         let Some(moved) = moved else { return Ok(()) };
         self.add_document(moved, text.into(), &watch::Sender::default()).await?;
         self.delete_documents(DocumentSelection::One(original)).await?;
@@ -257,7 +323,7 @@ impl PatternService {
                 (None, [Chunk { text, page }]) => {
                     let splitter =
                         Splitter { tokens_max: text.len() * 2 / 3, count_tokens: str::len };
-                    let parts = splitter.split(name, text).into_iter();
+                    let parts = splitter.split(name, text, usize::MAX).into_iter();
                     let parts = Vec::from_iter(parts.map(|it| Chunk { page: *page, ..it }));
                     if parts.iter().all(|it| it.text.len() >= text.len()) {
                         return Err(embedder.model_error(

@@ -17,7 +17,7 @@ use bizra_domain::pattern::index::VectorSearchParams;
 use bizra_domain::pattern::snapshot::RecallFilter;
 use bizra_domain::pattern::sources::{
     RERANK_CANDIDATES, RetrievalQuery, RetrievedPassage, RetrievedPromptContext, SEARCH_CANDIDATES,
-    SOURCES_PER_NAMED_SEARCH, SOURCES_PER_TURN,
+    SOURCES_PER_NAMED_SEARCH, SOURCES_PER_TURN, outer_parts,
 };
 use bizra_domain::pattern::{Pattern, PatternEmbedding};
 use lru::LruCache;
@@ -100,7 +100,7 @@ impl PatternService {
         limit: usize,
     ) -> Result<PassageSearchResult, PatternMemoryError> {
         let readable = self.readable_by(account);
-        let documents = self.documents_named_in(text, &readable).await?;
+        let documents = self.documents_named_in(&outer_parts(text).join("\n"), &readable).await?;
         self.search(RecallFilter { documents, ..readable }, text, limit).await
     }
 
@@ -114,22 +114,26 @@ impl PatternService {
         let own = |name: &String| DocumentId { account: account.id.clone(), name: name.clone() };
         let mut documents = Vec::from_iter(query.documents.iter().map(own));
         let readable = self.readable_by(account);
-        let (mut context, needs_search) =
+        let (mut context, mut needs_search) =
             lock_ignoring_poison(&self.retrieval_history).previously_retrieved_context(query);
-        // A share may have ended since.
-        context.sources.retain(|it| {
-            let shared = it.shared_by.clone().zip(it.document.clone());
-            shared.is_none_or(|(account, name)| {
-                readable.may_read(Some(&DocumentId { account, name }))
-            })
+        // A share may have ended since. And the record may be of another conversation that has the same user messages.
+        context.sources.retain(|source| {
+            let origin = source.origin.as_deref();
+            let is_searched =
+                query.searches_all && origin.is_none_or(|it| it.attachment_name().is_none());
+            origin.is_some_and(|it| documents.contains(it))
+                || (is_searched && readable.may_read(origin))
         });
+        needs_search |= documents
+            .iter()
+            .any(|id| context.sources.iter().all(|it| it.origin.as_deref() != Some(id)));
         context.sources = self.with_texts(std::mem::take(&mut context.sources)).await?;
         if !needs_search {
             return Ok(context);
         }
         let mut others = Vec::new();
         if query.searches_all {
-            match self.documents_named_in(&query.text, &readable).await? {
+            match self.documents_named_in(&query.naming_text, &readable).await? {
                 named if !named.is_empty() => documents.extend(named),
                 _ => {
                     others =
@@ -168,7 +172,8 @@ impl PatternService {
                 return Ok(all);
             }
         }
-        Ok(self.search(filter, &query.text, SOURCES_PER_NAMED_SEARCH).await?.sources)
+        let limit = SOURCES_PER_NAMED_SEARCH.max(chunks.len());
+        Ok(self.search(filter, &query.text, limit).await?.sources)
     }
 
     /// Returns the chunks of each of `filter.documents`, in the order of its text.
@@ -177,10 +182,7 @@ impl PatternService {
         filter: &RecallFilter,
     ) -> Result<Vec<Vec<Arc<Pattern>>>, PatternMemoryError> {
         let (snapshot, documents) = (self.snapshot.load_full(), filter.documents.clone());
-        self.run_blocking_limited(move || {
-            Ok(documents.iter().map(|it| snapshot.document_chunks(it)).collect())
-        })
-        .await
+        self.run_blocking_limited(move || Ok(snapshot.document_chunks(&documents))).await
     }
 
     /// Returns up to [`SEARCH_CANDIDATES`] of the documents that pass `filter` and that `text` names.
@@ -314,8 +316,17 @@ impl PatternService {
         limit: usize,
     ) -> Result<(SimilarChunks<Passage>, Vec<Arc<EmbedderId>>), PatternMemoryError> {
         let mut queries = Vec::new();
-        for embedding in self.embed_query(text, filter).await? {
-            queries.push((self.baseline(&embedding).await?, embedding));
+        let embed = async {
+            for embedding in self.embed_query(text, filter).await? {
+                queries.push((self.baseline(&embedding).await?, embedding));
+            }
+            Ok(())
+        };
+        match embed.await {
+            Err(error @ PatternMemoryError::Model { .. }) => {
+                warn!(%error, "embedding failed; searching by keywords only")
+            }
+            result => result?,
         }
         // In a document that the user has pointed to, a weak match is better than none.
         let similarity_min =
@@ -441,6 +452,7 @@ fn to_source(pattern: &Pattern, score: f32, filter: &RecallFilter) -> RetrievedP
         number: 0,
         turn: 0,
         pattern: pattern.id,
+        origin: pattern.document.clone(),
         document: document.map(|it| display_name(it).to_owned()),
         page: pattern.page(),
         shared_by: owner.filter(|_| owner != filter.account.as_ref().map(|it| &it.id)).cloned(),

@@ -83,11 +83,14 @@ impl PatternService {
         Ok(share)
     }
 
-    /// Ends the shares that the account with this id gives or gets.
-    pub(super) async fn end_shares_of(&self, account: &str) -> Result<(), PatternMemoryError> {
+    /// Ends the shares that are `is_ended`.
+    pub(super) async fn end_shares(
+        &self,
+        is_ended: impl Fn(&FolderShare) -> bool,
+    ) -> Result<(), PatternMemoryError> {
         let _writer = self.shares_writer.lock().await;
         let mut batch = KeyValueWriteBatch::default();
-        for share in self.shares.load().iter().filter(|it| it.involves(account)) {
+        for share in self.shares.load().iter().filter(|it| is_ended(it)) {
             batch.remove(TABLE, row_key(share));
         }
         self.write_shares(batch).await

@@ -109,7 +109,12 @@ async fn a_named_document_is_read_whole_if_it_fits_and_searched_otherwise() {
     );
     assert_eq!(pages_read("What of 777?", json!({ "documents": [long] })).await[0], 77);
     assert!(team.last_prompt_has("[1] long.pdf, page 77"));
-    // An attachment is for its own conversation only.
+    assert_eq!(pages_read("Not 701", json!({ "documents": [long], "query": "777" })).await[0], 77);
+    // An attachment is for its own conversation only, even if another one starts with the same words.
+    let messages =
+        [message("user", "What of 777?"), message("assistant", "Dry."), message("user", "Soup?")];
+    post_ok(&root, CHAT, chat(&messages)).await;
+    assert!(!team.last_prompt_has("long.pdf"));
     assert_eq!(found(alice, "777 long.pdf").await, [""; 0]);
     let request = json!({ "model": "small", "messages": [message("user", "Hi")], "bizra": { "documents": [long] } });
     assert_eq!(team.bob.at_root().post(CHAT, &request).await.0, 404);
@@ -151,7 +156,7 @@ async fn a_shared_folder_is_searched_from_its_acceptance_until_its_end() {
         assert_eq!(client.post(SHARES, &request).await.0, status, "{request}");
     }
     assert_eq!(search(bob).await, json!([]));
-    let offer = json!({ "folder": "house", "from": "alice", "to": "bob", "accepted": false });
+    let offer = json!({ "folder": "house", "from": "alice", "to": "bob", "accepted": false, "documents": ["house/boiler.md"] });
     assert_eq!(bob.get(DOCUMENTS).await.1["shares"], json!([offer]));
     for reader in [bob, owner] {
         post_ok(reader, SHARES, change("accept", "house", "alice")).await;
@@ -171,6 +176,11 @@ async fn a_shared_folder_is_searched_from_its_acceptance_until_its_end() {
     messages.extend([message("assistant", "Soon."), message("user", "And the boiler?")]);
     post_ok(&bob.at_root(), CHAT, chat(&messages)).await;
     assert!(!team.last_prompt_has(BOILER));
+
+    add_document(bob, "note.txt", BOILER).await;
+    post_ok(bob, SHARES, change("share", "note.txt", "alice")).await;
+    bob.delete("/memory/documents/note.txt").await.unwrap();
+    assert_eq!(bob.get(DOCUMENTS).await.1["shares"], json!([]));
 
     let Team { node, dir, upstream, .. } = team;
     node.shutdown().await;
