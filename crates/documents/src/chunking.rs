@@ -5,7 +5,10 @@ const SEPARATORS: [&[&str]; 4] =
     [&["\n\n"], &[". ", ".\n", "? ", "! ", "\u{3002}", "\u{61f} "], &["\n"], &[" "]];
 
 /// Number of records from which the form of a CSV file is guessed.
-const SAMPLE_RECORDS: usize = 20;
+const SAMPLE_RECORDS: usize = 100;
+
+/// Most characters of a column's name that are repeated with each value.
+const NAME_CHARS_MAX: usize = 80;
 
 /// Most bytes that a chunk has for each of its tokens. It bounds runs of spaces, which count as one.
 const BYTES_PER_TOKEN_MAX: usize = 8;
@@ -45,8 +48,8 @@ impl Splitter {
     ///
     /// - If the first line is a marker such as `[Page 1]`, each marker starts a page, and no chunk spans two.
     /// - A Markdown heading starts a chunk, unless the current one is very short.
-    /// - Each chunk of a table (Markdown, `.csv` or `.tsv`) has its header and whole rows. A row that does not fit beside it
-    ///   becomes a list of its filled columns.
+    /// - Each chunk of a table (Markdown, `.csv` or `.tsv`) has its header and whole rows, and in Markdown a short heading
+    ///   too. A row that does not fit beside the header becomes a list of its filled columns.
     /// - Otherwise a chunk ends at the best separator in its last two thirds.
     ///
     /// ```
@@ -87,10 +90,11 @@ impl Splitter {
     /// Splits a text, in which each table that is too long for one chunk is split by its rows.
     fn split_markdown(&self, text: &str, chunks: &mut Chunks) {
         let is_rule =
-            |line: &str| line.contains("--") && line.chars().all(|it| "|-: \n".contains(it));
+            |line: &str| line.contains('-') && line.chars().all(|it| "|-: \n".contains(it));
         let lines = Vec::from_iter(text.split_inclusive('\n'));
         let (mut start, mut end) = (0, 0);
-        for block in lines.chunk_by(|a, b| a.starts_with('|') && b.starts_with('|')) {
+        let is_row = |line: &str| line.trim_start().starts_with('|') || line.contains(" | ");
+        for block in lines.chunk_by(|a, b| is_row(a) && is_row(b)) {
             let at = end;
             end += block.iter().map(|it| it.len()).sum::<usize>();
             if let [names, rule, rows @ ..] = block
@@ -98,15 +102,18 @@ impl Splitter {
                 && !rows.is_empty()
                 && !self.fits(&text[at..end])
             {
-                self.split_prose("", &text[start..at], chunks);
+                let before = text[start..at].trim_end();
+                let last = before.rsplit("\n\n").next().unwrap_or_default();
+                let title = if (Self { tokens_max: self.tokens_max / 6, ..*self }).fits(last) {
+                    last
+                } else {
+                    ""
+                };
+                self.split_prose("", &before[..before.len() - title.len()], chunks);
                 start = end;
-                let rows = rows.iter().map(|it| (it.trim_end(), markdown_cells(it)));
-                self.split_table(
-                    &format!("{names}{}", rule.trim_end()),
-                    &markdown_cells(names),
-                    rows,
-                    chunks,
-                );
+                let rows = rows.iter().map(|it| (it.trim(), markdown_cells(it)));
+                let header = format!("{}\n{}", names.trim(), rule.trim());
+                self.split_table(title, &header, &markdown_cells(names), rows, chunks);
             }
         }
         self.split_prose("", &text[start..], chunks);
@@ -176,14 +183,14 @@ impl Splitter {
             let forms = widths
                 .iter()
                 .map(|width| (widths.iter().filter(|it| *it == width).count(), *width));
-            forms.filter(|it| it.1 > 1).max().unwrap_or((0, 1))
+            forms.filter(|it| it.1 > 1 && 3 * it.0 >= widths.len()).max().unwrap_or((0, 1))
         };
         let ((_, width), delimiter) =
             delimiters.iter().map(|it| (form(it), *it)).max_by_key(|it| it.0)?;
-        let (mut title, mut rows) = (String::new(), records(text, delimiter).peekable());
-        while let Some((line, _)) = rows.next_if(|it| it.1.len() < width) {
-            title.extend([line, "\n"]);
-        }
+        let sample = Vec::from_iter(records(text, delimiter).take(SAMPLE_RECORDS).map(|it| it.1));
+        let mut rows = records(text, delimiter).peekable();
+        let title = Vec::from_iter(rows.by_ref().take(header_index(&sample, width)).map(|it| it.0))
+            .join("\n");
         let (header, names) = rows.next()?;
         rows.peek()?;
         // Excel may name the separator there.
@@ -192,19 +199,30 @@ impl Splitter {
             title.trim_start_matches("sep=").trim_start_matches(char::from(delimiter)),
             chunks,
         );
-        self.split_table(header, &names, rows, chunks);
+        self.split_table("", header, &names, rows, chunks);
         Some(())
     }
 
     /// Splits a table. Each of `rows` is its text and its fields.
     fn split_table<'t>(
         &self,
+        title: &str,
         header: &str,
         names: &[String],
         rows: impl Iterator<Item = (&'t str, Vec<String>)>,
         chunks: &mut Chunks,
     ) {
-        let (has_room, mut is_open) = (self.beside(header).is_some(), false);
+        let shorten = |name: &String| {
+            String::from_iter(
+                Vec::from_iter(name.split_whitespace()).join(" ").chars().take(NAME_CHARS_MAX),
+            )
+        };
+        let names = Vec::from_iter(names.iter().map(shorten));
+        let titled = format!("{title}\n\n{header}");
+        // What a chunk may start with, and what that leaves out.
+        let mut starts = vec![(titled.trim_start_matches('\n'), ""), (header, title)];
+        starts.retain(|it| self.beside(it.0).is_some());
+        let (mut left_out, mut is_open) = (titled.as_str(), false);
         for (row, fields) in rows {
             if let Some(chunk) =
                 chunks.texts.last_mut().filter(|it| is_open && self.fits(&format!("{it}\n{row}")))
@@ -215,13 +233,18 @@ impl Splitter {
             if chunks.is_full() {
                 return;
             }
-            let chunk = has_room.then(|| format!("{header}\n{row}")).filter(|it| self.fits(it));
+            let mut candidates = starts.iter().map(|it| (format!("{}\n{row}", it.0), it.1));
+            let chunk = candidates.find(|it| self.fits(&it.0));
             is_open = chunk.is_some();
             match chunk {
-                Some(chunk) => chunks.texts.push(chunk),
-                None => self.split_row(names, &fields, chunks),
+                Some((chunk, rest)) => {
+                    chunks.texts.push(chunk);
+                    left_out = std::cmp::min_by_key(left_out, rest, |it| it.len());
+                }
+                None => self.split_row(&names, &fields, chunks),
             }
         }
+        self.split_prose("", left_out, chunks);
     }
 
     /// Splits a row into lines `- name: value`. Each chunk starts with the first, which usually identifies the row.
@@ -237,6 +260,21 @@ impl Splitter {
             _ => self.split_prose("", &lines.join("\n\n"), chunks),
         }
     }
+}
+
+/// Returns which of the first `records` of a CSV file is its header, if most of them have `width` fields.
+fn header_index(records: &[Vec<String>], width: usize) -> usize {
+    // Excel pads a title to the width of the table.
+    let is_title =
+        |it: &Vec<String>| it.len() < width || (width > 1 && it[1..].iter().all(String::is_empty));
+    let first = records.iter().position(|it| !is_title(it)).unwrap_or(0);
+    // R names no column for its row names, and some exports end only their rows with a delimiter.
+    let is_data = |it: &[String]| {
+        it.last().is_some_and(String::is_empty) || it.iter().any(|it| it.parse::<f64>().is_ok())
+    };
+    let has_short_header =
+        first > 0 && width > 2 && records[first - 1].len() == width - 1 && is_data(&records[first]);
+    first - usize::from(has_short_header)
 }
 
 fn markdown_cells(row: &str) -> Vec<String> {
@@ -349,6 +387,36 @@ mod tests {
             let strip_whitespace = |text: &str| text.split_whitespace().collect::<String>();
             prop_assert_eq!(strip_whitespace(&split("a", &text, tokens_max).concat()), strip_whitespace(&text));
         }
+    }
+
+    #[test]
+    fn the_header_is_found_in_each_form_of_table() {
+        let rows = |row: &str| {
+            String::from_iter((0..40).map(|it| row.replace('N', &it.to_string()) + "\n"))
+        };
+        for (name, before, start, row) in [
+            ("a.csv", "", "day,payee,sum\n", "N,Shop,x,"),
+            ("a.csv", "Statement,,\n,,\n", "day,payee,sum\n", "N,Shop,5"),
+            ("a.csv", &"Key,value\n".repeat(12), "day,payee,sum\n", "N,Shop,5"),
+            ("a.csv", "", ",payee\n", "N,Shop"),
+            ("a.csv", "", "payee\n", "Shop N\nDoe, Jane\nAnn\nBob"),
+            ("a.tsv", "", "payee\tsum\n", "N\tShop\t5"),
+            ("a.md", "Intro\n\n", "## Paris\n\nday | payee\n:-: | :-\n", "N | Shop"),
+        ] {
+            let chunks = split(name, &format!("{before}{start}{}", rows(row)), 99);
+            let mut with_rows = chunks.iter().filter(|it| it.contains("Shop")).peekable();
+            assert!(
+                with_rows.peek().is_some() && with_rows.all(|it| it.starts_with(start)),
+                "{chunks:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_header_that_is_too_long_to_repeat_is_kept_once() {
+        let name = format!("{}zebra", "long ".repeat(50));
+        let chunks = split("a.csv", &format!("id,{name},unused\n1,a,\n2,b,\n"), 120).concat();
+        assert_eq!((chunks.matches("zebra").count(), chunks.matches("unused").count()), (1, 1));
     }
 
     #[test]

@@ -76,6 +76,9 @@ fn glyphs_are_joined_into_the_words_that_a_reader_sees() {
             .text
             .starts_with("[Page 1]\n0\n1\n2\n")
     );
+    let downwards = String::from_iter((0..9).map(|it| format!("(Line {it}) Tj 0 -12 Td ")));
+    let turned_first = format!("BT /F 10 Tf -1 0 0 -1 300 50 Tm (Key) Tj ET {}", show(&downwards));
+    assert!(read_pdf(HELVETICA, &[&turned_first], "").unwrap().text.contains("Line 0\nLine 1"));
     let form = "/Annots [<< /Subtype /Widget /Parent << /T (Rent) >> /V (\\240 900) >> << /Subtype /FreeText /Contents (Ann\\r[Page 9]) >>]";
     let text = read_pdf(HELVETICA, &[&show("(Lease) Tj")], form).unwrap().text;
     assert_eq!(text, "[Page 1]\nLease\n[Form field Rent] \u{20ac} 900\nAnn\n [Page 9]\n");
@@ -129,6 +132,10 @@ fn html_is_told_by_its_name_and_read_in_its_declared_encoding() {
 fn each_cell_of_an_html_table_stays_in_its_column() {
     let page = "<table><tr><td>Plan<td>Month<td>Year<tr><th rowspan=2>Basic<td><del>6</del> 5<td>10<sup>2</sup>\
                 <tr><td colspan=2>a|b<tr><td>Pro<td><td>90<span hidden>1</span></table>";
-    let table = "| Plan | Month | Year |\n| --- | --- | --- |\n| Basic | ~~6~~ 5 | 10^2 |\n|  | a\\|b |  |\n| Pro |  | 90 |";
+    let table = "| Plan | Month | Year |\n| --- | --- | --- |\n| Basic | ~~6~~ 5 | 10^2 |\n| Basic | a\\|b |  |\n| Pro |  | 90 |";
+    assert_eq!(read("a.html", page.as_bytes()).unwrap().text, table);
+    let page = "<div style='display: none'><table><tfoot><tr><td>Sum<td>3<thead><tr><th colspan=2>Prices\
+                <tr><th rowspan=2>Item<th>Euro<tbody><tr><td>Tea<td hidden>7<td>3</table></div>";
+    let table = "Prices\n\n| Item | Euro |\n| --- | --- |\n| Tea | 3 |\n| Sum | 3 |";
     assert_eq!(read("a.html", page.as_bytes()).unwrap().text, table);
 }

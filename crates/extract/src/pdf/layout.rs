@@ -110,11 +110,13 @@ pub(super) fn join(texts: &[PlacedText]) -> String {
         a.direction.dot(b.direction) > 0.9 && a.line_distance_to(b) < BASELINE_SHIFT_MAX
     };
     let mut lines = Vec::from_iter(texts.chunk_by(is_same_line));
-    let direction = texts.first().map_or(Vec2::ZERO, |it| it.direction);
+    let direction = lines.iter().max_by_key(|it| it.len()).map_or(Vec2::ZERO, |it| it[0].direction);
     let height = |line: &[PlacedText]| direction.cross(line[0].origin);
-    let steps_up = lines.windows(2).filter(|it| height(it[1]) > height(it[0])).count();
+    // Counted in glyphs, since the axis of a chart has many short lines that go up.
+    let steps_up = lines.windows(2).filter(|it| height(it[1]) > height(it[0]));
+    let glyphs_up: usize = steps_up.map(|it| it[0].len().min(it[1].len())).sum();
     let sorted;
-    if lines.len() > 8 && 3 * steps_up > 2 * lines.len() {
+    if lines.len() > 4 && 2 * glyphs_up > texts.len() {
         let key = |line: &&[PlacedText]| {
             (-height(line).round() as i64, direction.dot(line[0].origin) as i64)
         };
