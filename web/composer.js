@@ -43,10 +43,11 @@ function ContextUse({ payload, models, chosen }) {
 /** `models` are those that can chat now, and `payload` is that of the latest answer's envelope. */
 export function Composer({ chat, models, payload }) {
   const { settings, running } = chat.get();
-  const [images, setImages] = useState([]);
-  const files = chat.draftFiles.use();
-  const setFiles = (change) => chat.draftFiles.set(change(chat.draftFiles.get()));
-  const [error, setError] = useState(null);
+  // These outlive the view, as does the reading of a file.
+  const { images, files, error } = chat.attached.use();
+  const [setImages, setFiles, setError] = ["images", "files", "error"].map((name) => (change) => (
+    chat.attached.set({ ...chat.attached.get(), [name]: change(chat.attached.get()[name]) })
+  ));
   const [showsSettings, setShowsSettings] = useState(false);
   const [textarea, filePicker] = [useRef(), useRef()];
   const setDraft = (text) => {
@@ -62,7 +63,7 @@ export function Composer({ chat, models, payload }) {
   }, []);
   const readsImages = models.some((it) => it.reads_images && (settings.model === "auto" || it.name === settings.model));
   const attach = (chosen) => {
-    setError(null);
+    setError(() => null);
     const report = (message) => setError((last) => ({ message: [last?.message, message].filter(Boolean).join(" ") }));
     const { image: pictures = [], other = [] } = Object.groupBy(chosen, (it) => (it.type.startsWith("image/") ? "image" : "other"));
     if (pictures.length > 0 && !readsImages) report("This model cannot read images.");
@@ -90,9 +91,7 @@ export function Composer({ chat, models, payload }) {
     const text = textarea.current.value.trim();
     if (running || isReading || (!text && images.length + files.length === 0)) return;
     setDraft(textarea.current.value = "");
-    setImages([]);
-    setFiles(() => []);
-    setError(null);
+    chat.attached.set({ images: [], files: [] });
     sendMessage(chat, { text, images: images.length > 0 ? images : undefined, files: files.length > 0 ? files : undefined });
   };
   const names = [...new Set(models.map((it) => it.name))];
@@ -100,7 +99,7 @@ export function Composer({ chat, models, payload }) {
   return html`<form class="composer" onSubmit=${submit}>
       <${ErrorMessage} error=${error} />
       ${images.length > 0 && html`<p class="attached">${images.map((url, index) => html`
-        <button type="button" aria-label="Remove this image" title="Remove" onClick=${() => setImages(images.toSpliced(index, 1))}><img src=${url} alt="" /></button>`)}
+        <button type="button" aria-label="Remove this image" title="Remove" onClick=${() => setImages((last) => last.toSpliced(index, 1))}><img src=${url} alt="" /></button>`)}
       </p>`}
       ${files.length > 0 && html`<p class="attached">${files.map((file) => html`<${FileChip} file=${file}>
         <${IconButton} icon="close" label="Remove ${file.name}" onClick=${() => setFiles((last) => last.filter((it) => it !== file))} />

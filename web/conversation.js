@@ -2,6 +2,7 @@
 //
 // A `chat` is a shared store of `{ id, revision, title, settings, messages, leaf }`, plus `isLoading`, `loadCount`, `loadError`,
 // `savesPending`, `saveError`, `notice`, and while an answer is running its `AbortController` as `running`.
+// Its property `base` is the state that the node last had.
 //
 // Messages form a tree, so that an edit loses nothing: each has the index of its `parent`, and `leaf` is the index of the
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images` and `files`. An answer may have `reasoning`,
@@ -13,6 +14,8 @@ import { download } from "./words.js";
 
 export const TITLE_CHARS_MAX = 200;
 const MODEL_STORAGE_KEY = "bizra-model";
+/** Merges in a row after which a save fails. */
+const CONFLICTS_MAX = 3;
 
 /** Counts this page's changes to the list of conversations. */
 export const listVersion = createStore(0);
@@ -38,7 +41,7 @@ function create(state) {
   const settings = { model: localStorage.getItem(MODEL_STORAGE_KEY) ?? "auto" };
   const chat = createStore({ revision: 0, title: "", settings, messages: [], leaf: null, ...state });
   chats.add(chat);
-  return Object.assign(chat, { saved: Promise.resolve(), draft: "", draftFiles: createStore([]) });
+  return Object.assign(chat, { base: { settings: {}, messages: [] }, saved: Promise.resolve(), draft: "", attached: createStore({ images: [], files: [] }) });
 }
 
 const isBusy = (chat) => chat.get().running || chat.get().savesPending > 0;
@@ -77,7 +80,8 @@ async function load(chat) {
     const { revision, content } = await (await sendInteractive("GET", pathOf(before.id))).json();
     // Keep edits made during the request. The next save detects any conflict.
     if (chat.get() !== before || revision === before.revision) return;
-    chat.set({ id: before.id, revision, settings: before.settings, ...stateOf(content), loadCount: (before.loadCount ?? 0) + 1 });
+    chat.base = { settings: before.settings, ...stateOf(content) };
+    chat.set({ id: before.id, revision, ...chat.base, loadCount: (before.loadCount ?? 0) + 1 });
   } catch (error) {
     const isGone = error.status === 404 && chat.get() === before;
     if (before.isLoading || isGone) update(chat, { isLoading: false, loadError: error, title: "", messages: [], leaf: null });
@@ -98,7 +102,8 @@ function find(id) {
 /** Opens the conversation `id`: an empty one for "new", and the previous one for no id. */
 export function openChat(id) {
   lastOpened = id && id !== "new" ? find(id) : (!id && lastOpened) || create({ id: randomId() });
-  for (const chat of chats) if (chat !== lastOpened && isSettled(chat) && !((chat.draft || chat.draftFiles.get().length > 0) && chat.get().revision > 0)) chats.delete(chat);
+  const hasDraft = (chat) => chat.draft || chat.attached.get().images.length + chat.attached.get().files.length > 0;
+  for (const chat of chats) if (chat !== lastOpened && isSettled(chat) && !(hasDraft(chat) && chat.get().revision > 0)) chats.delete(chat);
   return lastOpened;
 }
 
@@ -115,37 +120,71 @@ function contentOf({ title, settings, messages, leaf }) {
   return { title, messages: messages.map(stored), metadata: { settings, leaf } };
 }
 
-/** Prepares `chat`, which was changed elsewhere, for saving: as a copy, unless the other version only goes further. Throws if it was deleted: only the user may undo that. */
-async function detach(chat) {
+const isErased = (message) => Boolean(message.envelope_id) && !message.text && !message.proof;
+
+/** Of two states of one message, returns the later one. Several pages may follow an answer, and each saves how far it got. */
+function laterOf(ours, theirs) {
+  const leads = [isErased, (it) => Boolean(it.envelope_id), (it) => !it.isOpen, (it) => it.text.length].map((of) => of(ours) - of(theirs));
+  return leads.find((it) => it !== 0) > 0 ? ours : theirs;
+}
+
+/** Three-way merge of two versions of a conversation that both come from `base`. Returns null if each added other messages. */
+function merge(base, ours, theirs) {
+  const isSame = (a, b, at) => a.role === b?.role && (a.parent ?? null) === (b.parent ?? null) && (at < base.messages.length || (
+    // It may be from a save of ours whose response was lost.
+    a.role === "user" ? a.text === b.text && String(a.images) === String(b.images) && a.files?.[0].id === b.files?.[0].id
+      : b.stream ? a.stream === b.stream : !b.text && (!b.envelope_id || a.envelope_id === b.envelope_id)));
+  const shared = ours.messages.slice(0, Math.max(base.messages.length, theirs.messages.length));
+  if (!shared.every((it, at) => isSame(it, theirs.messages[at], at))) return null;
+  const messages = theirs.messages.map((it, at) => {
+    const own = ours.messages[at];
+    if (own?.isRunning) return own;
+    return own === base.messages[at] ? it : laterOf(own, it);
+  });
+  const ownSettings = Object.entries(ours.settings).filter(([name, value]) => value !== base.settings[name]);
+  return {
+    title: ours.title === base.title ? theirs.title : ours.title,
+    settings: { ...theirs.settings ?? ours.settings, ...Object.fromEntries(ownSettings) },
+    messages: [...messages, ...ours.messages.slice(messages.length)],
+    leaf: ours.leaf === base.leaf && !ours.running ? theirs.leaf : ours.leaf,
+  };
+}
+
+/**
+ * Merges into `chat` what was changed elsewhere, or else makes it a copy. Resolves to whether anything is left to save.
+ * Throws if it was deleted: only the user may undo that.
+ */
+async function reconcile(chat) {
   const response = await sendInteractive("GET", pathOf(chat.get().id)).catch((error) => {
     throw error.status === 404 ? new NodeError(404, { error: "This conversation was deleted elsewhere.", code: "CONVERSATION_DELETED" }) : error;
   });
   const { content, revision } = await response.json();
   const [ours, theirs] = [chat.get(), stateOf(content)];
-  // Several pages may follow one answer, and each saves how far it got. One that has none of its own yields to the stored one.
-  const isCovered = (mine, other) => other?.role === mine.role && (other.parent ?? null) === (mine.parent ?? null) && (
-    mine.role === "assistant" && !mine.envelope_id ? Boolean(mine.stream) && mine.stream === other.stream
-      : other.text === mine.text && (other.envelope_id ?? null) === (mine.envelope_id ?? null));
-  if (!ours.running && ours.title === theirs.title && ours.messages.every((it, at) => isCovered(it, theirs.messages[at]))) {
-    return update(chat, { revision, messages: theirs.messages, leaf: theirs.leaf, loadCount: (ours.loadCount ?? 0) + 1 });
+  const merged = merge(chat.base, ours, theirs);
+  if (merged) {
+    chat.base = { settings: ours.settings, ...theirs };
+    update(chat, { ...merged, revision, saveError: null, loadCount: (ours.loadCount ?? 0) + 1 });
+    return JSON.stringify(contentOf(merged)) !== JSON.stringify(contentOf(chat.base));
   }
-  const erased = new Set(content.messages.filter((it) => it.envelope_id && !it.text && !it.metadata).map((it) => it.envelope_id));
-  const messages = chat.get().messages.map((it) => (erased.has(it.envelope_id) ? { role: it.role, text: "", parent: it.parent, envelope_id: it.envelope_id } : it));
+  const erased = new Set(theirs.messages.filter(isErased).map((it) => it.envelope_id));
+  const messages = ours.messages.map((it) => (erased.has(it.envelope_id) ? { role: it.role, text: "", parent: it.parent, envelope_id: it.envelope_id } : it));
   update(chat, { id: randomId(), revision: 0, messages, notice: "This conversation was changed elsewhere, so your version was saved as a copy." });
+  return true;
 }
 
-async function write(chat, isCopy) {
+async function write(chat, conflicts = 0) {
   const state = chat.get();
   if (state.isDeleted || state.messages.length === 0) return;
   if (isUnsaved()) return update(chat, { saveError: new NodeError(401, { error: "Sign in to save conversations.", code: "CONVERSATIONS_DISABLED" }) });
   try {
     const { revision } = await (await sendInteractive("POST", pathOf(state.id), { revision: state.revision, content: contentOf(state) })).json();
+    chat.base = state;
     update(chat, { revision, saveError: null });
     listVersion.set(listVersion.get() + 1);
   } catch (error) {
     const fail = (saveError) => update(chat, { saveError });
-    if (error.code !== "CONVERSATION_CONFLICT" || isCopy) return fail(error);
-    await detach(chat).then(() => write(chat, true), fail);
+    if (error.code !== "CONVERSATION_CONFLICT" || conflicts === CONFLICTS_MAX) return fail(error);
+    await reconcile(chat).then((isChanged) => isChanged && write(chat, conflicts + 1), fail);
   }
 }
 

@@ -76,9 +76,11 @@ async function complete(chat, at, signal) {
   const request = async (searched) => {
     const names = await storeForSearch(chat, searched, (wait) => changeMessage(chat, at, { wait }), signal);
     // The message that the model gets has the text of its files, which is not what the user is looking for.
-    const question = history.findLast((it) => it.role === "user");
-    const bizra = { memory: usesMemory(settings), documents: names.length > 0 ? names : undefined, query: question?.files && question.text };
-    // The node deletes the streams of a conversation with it.
+    const questions = history.slice(history.findLastIndex((it) => it.role !== "user" && toRequestMessages(it).length > 0) + 1).filter((it) => it.role === "user");
+    const query = questions.some((it) => it.files) ? questions.map((it) => it.text).join("\n\n").trim() : undefined;
+    const bizra = { memory: usesMemory(settings), documents: names.length > 0 ? names : undefined, query };
+    // The node deletes the streams of a conversation with it, and a save may still make this one a copy.
+    await chat.saved;
     const stream = `${chat.get().id}.${randomId()}`;
     changeMessage(chat, at, { wait: undefined, stream, isOpen: true, searched: files.length > 0 ? searched.map((it) => it.id) : undefined, options: { model: settings.model, ...settings.sampling, bizra } });
     save(chat);

@@ -154,7 +154,7 @@ function Editor({ chat, message: { text, images, files, parent }, close }) {
   }, []);
   const submit = (event) => {
     event.preventDefault();
-    if (!(textarea.current.value.trim() || kept.length > 0) || chat.get().running) return;
+    if (!(textarea.current.value.trim() || kept.length > 0 || images) || chat.get().running) return;
     sendMessage(chat, { text: textarea.current.value.trim(), images, files: kept.length > 0 ? kept : undefined, parent });
     close();
   };

@@ -290,16 +290,29 @@ def conversations(page: Page, other: Page) -> None:
         button(other, action).click()
 
     manage("Bread", "Rename")
+    other.get_by_role("switch").click()
+    wait_until_saved(other)
     with other.expect_download() as download:
         manage("Baking", "Export Markdown")
     assert download.value.path().read_text().startswith("# Baking\n\n## User\n\nBread needs flour\n\n## Assistant")
-    # The first browser still has the revision from before the rename. Neither change is lost.
-    get_answer(page, "and salt")
-    expect(page.get_by_role("status")).to_contain_text("saved as a copy")
-    wait_until_saved(page)
+    with stale_list(other):
+        # The first browser still has the revision from before, and the response to its next save is lost.
+        get_answer(page, "and salt")
+        wait_until_saved(page)
+        page.route("**/api/v1/conversations/*", lambda it: (it.fetch(), it.abort()), times=1)
+        get_answer(page, "and water")
+        wait_until_saved(page)
+        expect(page.locator(".notice")).to_have_count(0)
+        expect(page.get_by_role("switch")).to_be_checked()
+        # Two different continuations cannot be merged. Neither is lost.
+        get_answer(other, "and sugar")
+        expect(other.locator(".notice")).to_contain_text("saved as a copy")
+        wait_until_saved(other)
+    other.evaluate("dispatchEvent(new Event('focus'))")
+    expect(sidebar.get_by_role("listitem")).to_have_text(["Baking", "Baking"])
     manage("Baking", "Delete this conversation")
     button(other, "Delete").click()
-    expect(sidebar.get_by_role("listitem")).to_have_text(["Bread needs flour"])
+    expect(sidebar.get_by_role("listitem")).to_have_text(["Baking"])
     expect(other.get_by_role("heading", name="Talk with this node")).to_be_visible()
 
 
@@ -318,9 +331,9 @@ def erased_and_deleted(page: Page, as_owner) -> None:
         wait_until_saved(page)
         as_owner("POST", "/pci/envelopes/erase", ids=[messages()[1]["envelope_id"]])
         get_answer(page, "more")
-        expect(page.get_by_role("status")).to_contain_text("saved as a copy")
         wait_until_saved(page)
-        assert [it["text"] for it in messages()] == ["swordfish", "", "more", "more"] and not messages()[1]["metadata"]
+        # The model does not get it again either, so the two questions are joined.
+        assert [it["text"] for it in messages()] == ["swordfish", "", "more", "swordfish\n\nmore"] and not messages()[1]["metadata"]
 
         as_owner("DELETE", path())
         count = len(as_owner("GET", "/conversations")["conversations"])
