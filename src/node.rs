@@ -475,6 +475,7 @@ async fn start_actors<T>(
             edge: edge.clone(),
             secrets: secrets.clone(),
             request_records: request_records.clone(),
+            webhook: webhook.clone(),
             envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
         });
     if let Some(actor) = &cluster_actor {

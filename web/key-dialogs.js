@@ -269,7 +269,14 @@ function KeyRow({ parent, status, show }) {
     const created = await (isInUse ? rotateCredential(request) : request());
     show(html`<${Secret} name=${name} created=${created} onClose=${() => show(null)} />`);
   };
-  const revoke = () => changeKeys("DELETE", name).then(() => isInUse && signOut());
+  const revoke = () => changeKeys("DELETE", name).then(({ pending_replicas: pending }) => {
+    if (isInUse) return signOut();
+    if (!pending) return;
+    show(html`<${Modal} title="${name} is revoked on this replica" onClose=${() => show(null)}>
+      <p>These have not confirmed it, and accept the key until they reach PostgreSQL: ${pending.join(", ")}.</p>
+      <p class="actions"><button class="main" onClick=${() => show(null)}>Done</button></p>
+    <//>`);
+  });
   return html`<li class="row key">
     <div><${KeyTitle} title=${label} status=${status} badge=${isInUse && "this browser"} /><p class="quiet">${formatFacts(facts)}</p></div>
     ${(isOwner || mayManageKeys) && html`<div class="actions">

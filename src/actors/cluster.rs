@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
+use crate::adapters::webhook::Webhook;
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Addr;
 use crate::messages::backend::BackendMsg;
@@ -82,6 +83,8 @@ pub struct ClusterActor {
     pub secrets: Addr<SecretsMsg>,
     /// Actor that has the records of a removed account's requests.
     pub request_records: Addr<RequestRecordsMsg>,
+    /// Webhook for the alert that the database has lost changes.
+    pub webhook: Option<Webhook>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
     pub envelope_age_ms_max: Option<i64>,
 }
@@ -183,6 +186,14 @@ impl Actor for ClusterActor {
                     service.sync(SyncPhase::Running).await.map(|()| outcome)
                 })
             }
+            ClusterMsg::Lagging { reply } => context.spawn_reply(reply, async move {
+                check_last_error(&service.sync_error)?;
+                // The first sync may write a revocation back, and the second then learns its revision.
+                service.sync(SyncPhase::Running).await?;
+                service.sync(SyncPhase::Running).await?;
+                let revision = service.sync_session().await?.revision();
+                service.archive.lagging_replicas(revision).await
+            }),
             ClusterMsg::RotateToken { reply } => context.spawn_reply(reply, async move {
                 let token =
                     OwnerToken(token_file::generate().map_err(ClusterError::new)?.to_string());

@@ -80,7 +80,12 @@ impl Actor for LedgerActor {
         match message {
             LedgerMsg::ChangeKey { caller, name, change, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.change_key(caller, &name, &change, deadline).await)
+                    reply.send(match ledger.change_key(caller, &name, &change, deadline).await {
+                        Err(UsageLedgerError::Cluster(error)) if change == KeyChange::Revoke => {
+                            ledger.revoke_on_this_replica(caller, &name, error).await
+                        }
+                        result => result,
+                    })
                 })
             }
             LedgerMsg::RemoveAccount { name, reply } => context.spawn_uncancellable(async move {
@@ -163,6 +168,39 @@ impl LedgerActor {
             });
         }
         Err(ApiKeyManagementError::Conflict.into())
+    }
+
+    /// Revokes keys although the replicas' database failed with `error`. The next sync writes the revocation to it.
+    async fn revoke_on_this_replica(
+        &self,
+        caller: ClientIdentity,
+        name: &KeyName,
+        error: ClusterError,
+    ) -> Result<CreatedApiKey, UsageLedgerError> {
+        let _write_guard = self.write_lock.lock().await;
+        let (digests, account) = {
+            let registry = self.accounts.lock_key_registry();
+            // Another replica may know the key. Removing a member's limits only allows more, and can wait.
+            let before = registry
+                .account(&name.account)
+                .ok()
+                .filter(|it| it.limits.member.is_none())
+                .ok_or(error.clone())?;
+            let after = registry
+                .plan_change(caller, name, &KeyChange::Revoke, before.id, clock::now_ms())
+                .map_err(|it| match it {
+                    ApiKeyManagementError::Unknown => UsageLedgerError::from(error),
+                    other => other.into(),
+                })?;
+            // Only the database assigns versions.
+            (before.revoked_digests(Some(&after)), Account { version: before.version, ..after })
+        };
+        let written = self.store.persist_api_key_revocation(digests, &account).await;
+        written.map_err(ledger_unavailable_error)?;
+        let key = self.accounts.account_status(&account);
+        self.accounts.insert_account(account);
+        self.accounts.request_full_sync();
+        Ok(CreatedApiKey { secret: None, key, is_first_account: false })
     }
 
     /// Persists an account and applies it to requests. If the change only revokes keys, `before_revocation` is the account

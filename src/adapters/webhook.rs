@@ -9,6 +9,7 @@ use bizra_backends::upstream::{
 use bizra_os::private_file;
 use reqwest::{Client, Url};
 use serde_json::Value;
+use tracing::warn;
 
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,6 +42,16 @@ impl Webhook {
                 .map_err(|it| it.to_string())?,
             url,
         })
+    }
+
+    /// Posts `body` once from a new task of the current runtime, and logs a failure.
+    pub fn post_in_background(&self, body: Value) {
+        let webhook = self.clone();
+        tokio::spawn(async move {
+            if let Err(reason) = webhook.post(&body).await {
+                warn!(reason, "alert not delivered: webhook post failed");
+            }
+        });
     }
 
     /// Posts `body` once, without retries.

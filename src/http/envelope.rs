@@ -480,7 +480,7 @@ pub(super) async fn erase_from_store(
     if may_be_in_evidence {
         app.handles.gossip.forget_evidence(deadline).await??;
     }
-    if let Some(attachments) = DocumentSelection::attachments_of(&erasure) {
+    if let Some(attachments) = DocumentSelection::attachments_of(&erasure, Vec::new()) {
         app.handles.pattern_memory.forget_documents(deadline, attachments).await??;
     }
     let erased = app.handles.envelope.erase(deadline, erasure).await??;

@@ -267,7 +267,7 @@ async fn reactivate_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
 /// Revokes an API key, or all keys of an account.
 ///
 /// Running requests and WebSockets of the key end. The account and its data stay. Revocation works even if the disk is
-/// full.
+/// full, or the replicas' database is down.
 #[utoipa::path(
     delete,
     path = "/api/v1/keys/{name}",
@@ -275,7 +275,18 @@ async fn reactivate_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
     responses((status = 200, body = ApiKeyStatus), (status = 404, description = "API key not found.")),
 )]
 async fn revoke_api_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
-    Ok(Json(key.change(KeyChange::Revoke).await?.key))
+    let (cluster, deadline, is_owner) =
+        (key.app.handles.cluster.clone(), key.deadline, key.caller.is_owner());
+    let mut status = key.change(KeyChange::Revoke).await?.key;
+    if let Some(cluster) = cluster {
+        status.pending_replicas = match cluster.lagging_replicas(deadline).await {
+            // Only the owner may see host names.
+            Ok(Ok(names)) if is_owner || names.is_empty() => names,
+            Ok(Ok(_)) => vec!["some others".to_owned()],
+            _ => vec!["all others, since this one cannot reach PostgreSQL".to_owned()],
+        };
+    }
+    Ok(Json(status))
 }
 
 /// Query parameters of the usage report.

@@ -47,6 +47,7 @@ struct ClientAccountsInner {
     budget_released: Notify,
     sync_requested: Arc<Notify>,
     needs_lease_urgently: AtomicBool,
+    needs_full_sync: AtomicBool,
     /// Number of requests per client that wait for token budget: each waiting request holds one clone of the `Arc`.
     waiters: Mutex<HashMap<ClientIdentity, Arc<()>>>,
     /// Signals that an API key or the owner's token has been revoked.
@@ -91,6 +92,7 @@ impl ClientAccounts {
             budget_released: Notify::new(),
             sync_requested: Arc::default(),
             needs_lease_urgently: AtomicBool::default(),
+            needs_full_sync: AtomicBool::default(),
             waiters: Mutex::default(),
             revocations: watch::Sender::new(()),
             meter,
@@ -162,6 +164,17 @@ impl ClientAccounts {
         self.0.needs_lease_urgently.swap(false, Ordering::Relaxed)
     }
 
+    /// Makes the next sync compare every account with the shared database, because one was changed without it.
+    pub(crate) fn request_full_sync(&self) {
+        self.0.needs_full_sync.store(true, Ordering::Release);
+        self.0.sync_requested.notify_one();
+    }
+
+    /// Whether [`request_full_sync`](Self::request_full_sync) was called since the last call.
+    pub(crate) fn take_full_sync_request(&self) -> bool {
+        self.0.needs_full_sync.swap(false, Ordering::Acquire)
+    }
+
     /// Makes the requests that wait for token budget try again.
     pub(crate) fn wake_budget_waiters(&self) {
         self.0.budget_released.notify_waiters();
@@ -227,6 +240,7 @@ impl ClientAccounts {
             tokens_today,
             tokens_reserved,
             keys: account.keys.iter().map(key_status).collect(),
+            pending_replicas: Vec::new(),
         }
     }
 

@@ -63,6 +63,8 @@ requests! {
         sync => Sync {} -> Result<(), ClusterError>;
         /// Creates, changes or removes an account for all replicas. Replies once the change is in force on this one.
         put_key => PutKey { account: Box<Account>, is_removed: bool } -> Result<Result<(), ApiKeyManagementError>, ClusterError>, once if *is_removed;
+        /// Waits up to 2 s for the replicas to confirm the changes to API keys so far, and names those that have not.
+        lagging_replicas => Lagging {} -> Result<Vec<String>, ClusterError>;
         /// Replaces the owner's token on all replicas.
         rotate_token => RotateToken {} -> Result<(), ClusterError>;
         /// Returns the daily usage of one account, or of all, summed over the replicas.

@@ -30,14 +30,11 @@ pub(super) fn build(
     let (events, runtime) = (events.clone(), tokio::runtime::Handle::current());
     let send_alert = move |budget: BudgetStatus| {
         warn!(%budget, "a budget is nearly spent");
-        if let Some(webhook) = webhook.clone() {
+        if let Some(webhook) = &webhook {
             // `text` is the field that incoming webhooks of chat apps display.
             let body = json!({ "text": format!("Budget alert: {budget}."), "findings": [], "budget": budget });
-            runtime.spawn(async move {
-                if let Err(reason) = webhook.post(&body).await {
-                    warn!(reason, "alert not delivered: webhook post failed");
-                }
-            });
+            let _context = runtime.enter();
+            webhook.post_in_background(body);
         }
         events.publish(Event::Inference(InferenceEvent::BudgetNearlySpent(budget)));
     };

@@ -149,6 +149,20 @@ class Postgres:
         self.start()
         stack.callback(self.stop)
 
+    def copy_to_standby(self):
+        """Makes a standby that gets no change after this call."""
+        command = [POSTGRES.with_name("pg_basebackup"), *"-D standby -c fast -N -R -d".split(), self.url()]
+        subprocess.run(AS_POSTGRES + command, cwd=self.root, check=True)
+
+    def fail_over(self):
+        """Loses the primary, and promotes the standby at its address."""
+        self.stop()
+        shutil.rmtree(self.root / "data")
+        (self.root / "standby").rename(self.root / "data")
+        (self.root / "data/postgresql.auto.conf").write_text("")
+        self.start()
+        self.query("SELECT pg_promote()")
+
     def url(self, port=None):
         return f"postgres://bizra:hunter2@localhost:{port or self.port}/postgres"
 

@@ -19,6 +19,11 @@ def accepts(replica, secret):
     return replica.request("/api/v1/key", secret)[0] == 200
 
 
+def save_conversation(replica, secret, title, revision=0):
+    conversation = {"revision": revision, "content": {"title": title, "messages": []}}
+    assert replica.request(f"/api/v1/conversations/{title}", secret, conversation)[0] == 200
+
+
 def spend_all(replica, secret):
     """Sends requests until the replica refuses. Returns the number of answers and the error code."""
     for count in range(200):
@@ -186,8 +191,12 @@ class Envelopes(ServiceTest):
         alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
         c.link.is_up.clear()
         erased, kept = [it.chat(alice)[1] for it in replicas], [b.chat(bob)[1]]
+        save_conversation(c, alice, "earlier")
         response = a.owner("/pci/envelopes/erase", {"key": "alice"})
         self.assertEqual((response["erased"], len(response["pending_replicas"])), (2, 1))
+        save_conversation(c, alice, "later"), save_conversation(c, alice, "earlier", revision=1)
+        for id in "earlier", "later":
+            self.assertEqual(c.request("/api/v1/memory/documents", alice, {"name": f".chats/{id}/a.txt", "text": id})[0], 200)
         self.assertIsNone(b.owner(f"/pci/envelope/{erased[1]}")["envelope"])
         kept.append(c.chat(alice)[1])
         c.link.is_up.set()
@@ -195,6 +204,8 @@ class Envelopes(ServiceTest):
         for replica in replicas:
             has_text = [replica.owner(f"/pci/envelope/{id}")["envelope"] is not None for id in erased + kept]
             self.assertEqual(has_text, [False] * 3 + [True] * 2)
+        self.assertEqual([it["id"] for it in c.request("/api/v1/conversations", alice)[1]["conversations"]], ["later"])
+        self.assertEqual([it["name"] for it in c.request("/api/v1/memory/documents", alice)[1]["documents"]], [".chats/later/a.txt"])
         self.assertEqual(a.owner("/pci/envelopes/erase", {"ids": kept[:1]}), {"erased": 1})
         self.assertEqual(a.owner("/pci/envelopes/erase", {"all": True}), {"erased": 1})
         self.assertEqual(self.postgres.query("SELECT count(body) + count(salt) FROM bizra.envelopes"), "0")
@@ -204,8 +215,7 @@ class Envelopes(ServiceTest):
         alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
 
         def store_data(replica, secret, phrase):
-            conversation = {"revision": 0, "content": {"title": phrase, "messages": []}}
-            self.assertEqual(replica.request(f"/api/v1/conversations/{phrase}", secret, conversation)[0], 200)
+            save_conversation(replica, secret, phrase)
             self.assertEqual(replica.chat(secret)[0], "ok")
 
         def holders(phrase):
@@ -300,8 +310,8 @@ class Faults(ServiceTest):
         self.assertEqual((a.health(), a.request("/readyz", "")[0]), ("degraded", 200))
         self.assertEqual(spend_all(a, secret), (10, "CLUSTER_UNAVAILABLE"))
         self.assertEqual(a.chat(unlimited)[0], "ok")
-        for path, method in ("/keys/eve", "POST"), ("/keys/bob", "DELETE"), ("/token/rotate", "POST"):
-            self.assertIn("PostgreSQL", a.owner(path, {}, method, status=503)["error"])
+        for path in "/keys/eve", "/token/rotate":
+            self.assertIn("PostgreSQL", a.owner(path, {}, status=503)["error"])
         self.postgres.start()
         eventually(lambda: a.health() == "healthy")
         self.assertEqual(spend_all(a, secret), (10, "BUDGET_SPENT"))
@@ -317,6 +327,7 @@ class Faults(ServiceTest):
         subprocess.run([POSTGRES.with_name("psql"), "-X1v", "ON_ERROR_STOP=1", self.postgres.url()], input=dump, capture_output=True, check=True)
         eventually(lambda: a.health() == "healthy" and a.tokens_used() == {"key:alice": ANSWER_TOKENS})
         self.assertEqual({it["name"]: it["suspended"] for it in a.owner("/keys")["keys"]}, {"alice": False, "bob": True})
+        self.assertFalse(accepts(a, secret))
 
         a.stop()
         self.postgres.query("ALTER SCHEMA bizra RENAME TO lost_again")
@@ -325,6 +336,54 @@ class Faults(ServiceTest):
         a.settings["CLUSTER__MAY_LEAVE"] = "true"
         a.stop().spawn()
         eventually(lambda: b.tokens_used() == {"key:alice": ANSWER_TOKENS})
+
+    def test_a_failover_undoes_no_revocation_rotation_or_erasure(self):
+        a, b, late = replicas = self.service.replicas(3)
+        alice, bob, carol, dan = (self.shared_key(replicas, it) for it in ("alice", "bob", "carol", "dan"))
+        old_token, erased = a.token, [a.chat(bob)[1], late.chat(bob)[1], a.chat(dan)[1]]
+        eventually(lambda: self.postgres.query("SELECT count(body) FROM bizra.envelopes") == "3")
+        late.stop()
+        self.postgres.copy_to_standby()
+        a.owner("/keys/alice", method="DELETE"), a.owner("/keys/carol/limits", {"models": ["other"]})
+        a.owner("/pci/envelopes/erase", {"key": "bob"}), a.owner("/accounts/dan", method="DELETE"), a.owner("/token/rotate", {})
+        kept, new_dan = a.chat(bob)[1], a.create_key("dan")
+        eventually(lambda: b.token == a.token)
+        a.stop(), b.stop()
+        self.postgres.fail_over()
+        # The replica that missed it all comes first, and goes on as if nothing had happened.
+        self.assertTrue(accepts(late.spawn().ready(), alice))
+        late.owner("/keys/alice/change", {"priority": 2}), late.owner("/keys/alice/change", {"priority": 3})
+        late.owner("/pci/envelopes/erase", {"key": "carol"})
+        self.assertFalse(accepts(a.spawn().ready(), alice))
+        b.spawn().ready()
+        self.assertFalse(accepts(a, new_dan))
+        a.owner("/keys/dan/confirm", {})
+        for it in replicas:
+            eventually(lambda: it.token != old_token and (accepts(it, dan), accepts(it, new_dan)) == (False, True))
+            eventually(lambda: (accepts(it, alice), it.chat(carol)[0]) == (False, "MODEL_NOT_ALLOWED"))
+            eventually(lambda: [it.owner(f"/pci/envelope/{id}")["envelope"] is None for id in erased + [kept]] == [True] * 3 + [False])
+            self.assertEqual(it.request("/api/v1/keys/eve", old_token, {})[0], 401)
+        self.assertEqual(self.postgres.query("SELECT count(body) FROM bizra.envelopes WHERE account <> 'key:carol'"), "1")
+        self.assertIn("has applied them again: the rotation of the token, an erasure", a.log.read_text())
+        self.assertNotIn("applied them again", b.log.read_text())
+
+    def test_a_revocation_needs_no_database_and_names_who_has_not_confirmed_it(self):
+        a, b, c = replicas = self.service.replicas(3)
+        alice, phone, laptop, bob, eve = (self.shared_key(replicas, it) for it in ("alice", "alice:phone", "alice:laptop", "bob", "eve"))
+        self.assertNotIn("pending_replicas", a.owner("/keys/bob", method="DELETE"))
+        self.assertEqual([accepts(it, bob) for it in replicas], [False] * 3)
+        c.link.is_up.clear()
+        self.assertEqual(len(a.owner("/keys/eve", method="DELETE")["pending_replicas"]), 1)
+        c.link.is_up.set()
+        eventually(lambda: not accepts(c, eve))
+
+        self.postgres.stop()
+        self.assertIn("PostgreSQL", a.owner("/keys/alice:phone", method="DELETE")["pending_replicas"][0])
+        b.owner("/keys/alice:laptop", method="DELETE")
+        self.assertEqual([accepts(it, phone) for it in replicas], [False, True, True])
+        self.assertFalse(accepts(b.stop(signal.SIGKILL).spawn().ready(), laptop))
+        self.postgres.start()
+        eventually(lambda: [accepts(it, key) for it in replicas for key in (alice, phone, laptop)] == [True, False, False] * 3)
 
     def test_faults_under_load_overrun_no_budget_and_lose_no_usage(self):
         run_faults(self.service, keys=40, callers=CALLERS, outage_seconds=0)

@@ -26,6 +26,9 @@ pub struct ApiKeyStatus {
     /// Keys of the account, at most 32; empty if all are revoked.
     #[serde(default)]
     pub keys: Vec<LabeledKeyStatus>,
+    /// After a revocation, the replicas that have not confirmed it. They accept the key until they reach the database.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_replicas: Vec<String>,
 }
 
 /// Status of one key of an account.

@@ -10,6 +10,7 @@ use bizra_domain::ledger::{
     parent_account,
 };
 use bizra_terminal::error::CliError;
+use bizra_terminal::printable;
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, civil};
@@ -298,6 +299,15 @@ pub(super) async fn run_api_keys_command(
         }
         KeysCommand::Revoke { name } => {
             output.print(&client.delete(&["keys", &name]).await?, |account| {
+                let pending = account["pending_replicas"].as_array().into_iter().flatten();
+                let pending = Vec::from_iter(pending.filter_map(Value::as_str)).join(", ");
+                if !pending.is_empty() {
+                    return format!(
+                        "{name} is revoked on this replica. These have not confirmed it: {}.\n\
+                         They accept the key until they reach PostgreSQL. To end that sooner, revoke it on each.\n",
+                        printable::escape_line(&pending)
+                    );
+                }
                 if name.contains(':') || !account["limits"]["member"].is_null() {
                     return format!("{name} is revoked.\n");
                 }

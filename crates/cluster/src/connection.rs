@@ -23,11 +23,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Schema versions, from 1. Never edit one that was released. During a rolling update the previous release uses the new
 /// schema, so a migration must keep that working.
-const MIGRATIONS: [&str; 3] = [
+const MIGRATIONS: [&str; 4] = [
     include_str!("../migrations/0001_initial.sql"),
     include_str!("../migrations/0002_accounts.sql"),
     include_str!("../migrations/0003_money.sql"),
+    include_str!("../migrations/0004_failover.sql"),
 ];
+
+const MIGRATION_ATTEMPTS_MAX: usize = 10;
 
 /// Timeout for connecting to one host, and for calls that normally take milliseconds.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -213,7 +216,7 @@ impl ConnectionSettings {
             return Err(DatabaseError(reason.to_owned()));
         }
         if version < MIGRATIONS.len() {
-            timeout(TABLE_TIMEOUT, migrate(&mut connection.client))
+            timeout(TABLE_TIMEOUT, migrate_despite_deadlocks(&mut connection.client))
                 .await
                 .map_err(|_| timeout_error(TABLE_TIMEOUT))??;
         }
@@ -237,6 +240,17 @@ fn timeout_error(time_limit: Duration) -> DatabaseError {
 async fn schema_version(client: &Client) -> Result<usize, tokio_postgres::Error> {
     let row = client.query_typed_one("SELECT count(*) FROM migrations", &[]).await?;
     row.try_get(0).map(|count: i64| count as usize)
+}
+
+/// Running replicas lock the tables in more than one order, so no order of a migration's locks is safe.
+async fn migrate_despite_deadlocks(client: &mut Client) -> Result<(), tokio_postgres::Error> {
+    for _ in 1..MIGRATION_ATTEMPTS_MAX {
+        match migrate(client).await {
+            Err(error) if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) => {}
+            result => return result,
+        }
+    }
+    migrate(client).await
 }
 
 /// Applies the missing migrations in one transaction. Replicas that start together take turns.

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bizra_domain::ledger::{ApiKeyManagementError, LedgerEntry};
-use bizra_domain::replica::StoredEnvelope;
+use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary};
 use bizra_proof::identity::IdentityInfo;
 use bizra_proof::tlog::{InclusionProof, MerkleTree, Tile};
@@ -16,7 +16,7 @@ use crate::connection::{SHORT_TIMEOUT, TABLE_TIMEOUT};
 use crate::protocol::{
     ApiKeyRow, Bytea, EnvelopeRow, ErasureSelection, OwnerToken, PruneRequest, RegisterRequest,
     RegisterResponse, ReplicaRow, SigningKeyRow, SyncRequest, SyncResponse, TileRow, UploadRequest,
-    UploadResponse, replace_nul,
+    UploadResponse, WriteBackRequest, replace_nul,
 };
 use crate::{DatabaseConnection, DatabaseError};
 
@@ -65,6 +65,22 @@ impl DatabaseConnection {
     /// Replaces the owner's token.
     pub async fn put_token(&self, token: &OwnerToken) -> Result<(), DatabaseError> {
         self.call("put_token", token, SHORT_TIMEOUT).await
+    }
+
+    /// Applies those changes again that the database lacks, and returns a description of each. Idempotent.
+    pub async fn write_back(
+        &self,
+        request: &WriteBackRequest,
+    ) -> Result<Vec<String>, DatabaseError> {
+        self.call("write_back", request, BULK_TIMEOUT).await
+    }
+
+    /// Lists the id, name and state of the replicas that may serve with keys from before `revision`.
+    pub async fn list_lagging_replicas(
+        &self,
+        revision: u64,
+    ) -> Result<Vec<(String, String, ReplicaState)>, DatabaseError> {
+        self.call("list_lagging_replicas", &revision, SHORT_TIMEOUT).await
     }
 
     /// Stores usage and envelopes. Idempotent.

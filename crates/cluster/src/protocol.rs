@@ -155,6 +155,8 @@ pub struct SyncResponse {
     pub cursor: SyncCursor,
     /// Current token of the cluster.
     pub owner_token: OwnerToken,
+    /// Number of its rotations.
+    pub token_version: u64,
     /// Changed accounts by id, with `None` for a removed one. If the request's cursor was at revision 0, lists every
     /// account.
     #[serde(deserialize_with = "deserialize_keys")]
@@ -185,7 +187,7 @@ fn parse_account(record: &str) -> serde_json::Result<Account> {
         let member = fields.get("terms").map(|limits| limits["member"].clone());
         fields.insert("terms".into(), json!({ "member": member, "tokens_per_day": 0 }));
         // The database rejects a write with this version, which would discard the unknown limit.
-        fields.insert("version".into(), json!(i64::MAX - 1));
+        fields.insert("version".into(), json!(Account::READ_ONLY_VERSION));
         let keys = fields.get_mut("keys").and_then(Value::as_array_mut).into_iter().flatten();
         keys.filter_map(|key| key.get_mut("limits")).for_each(|limits| *limits = json!({}));
         let mut account: Account = serde_json::from_value(record)?;
@@ -250,14 +252,48 @@ pub struct UploadResponse {
 pub struct PendingErasure {
     /// Id, which increases with each erasure.
     pub id: u64,
-    /// Envelopes to erase.
-    pub selection: ErasureSelection,
+    /// The request.
+    #[serde(flatten)]
+    pub erasure: Erasure,
     /// Time since the erasure was requested, in milliseconds. Unlike a timestamp, it needs no synchronized clocks.
     pub age_ms: i64,
 }
 
-/// Stored form of [`EnvelopesToErase`], or of the removal of an account.
+/// A request to erase, which replicas remember in case the database loses it.
 #[derive(Debug, Serialize, Deserialize)]
+pub struct Erasure {
+    /// Time of the request by the database's clock, in Unix microseconds. It is unique, and stays when it is written back.
+    pub requested_us: u64,
+    /// Envelopes to erase.
+    pub selection: ErasureSelection,
+}
+
+/// Changes that a replica knows and the database may have lost. The default changes nothing.
+#[derive(Debug, Default, Serialize)]
+pub struct WriteBackRequest {
+    /// Id of the replica's cluster. The database of another is left as it is.
+    pub cluster: String,
+    /// The replica's token, which replaces one with a lower `token_version`.
+    pub owner_token: Option<OwnerToken>,
+    /// Number of its rotations.
+    pub token_version: u64,
+    /// Accounts to replace.
+    pub accounts: Vec<AccountWriteBack>,
+    /// Erasures to repeat if the database has no record of them.
+    pub erasures: Vec<Erasure>,
+}
+
+/// Replacement for an account in the database.
+#[derive(Debug, Serialize)]
+pub struct AccountWriteBack {
+    /// The account as it should be.
+    pub account: ApiKeyRow,
+    /// Version that it replaces. Any other is left as it is.
+    pub stored_version: u64,
+}
+
+/// Stored form of [`EnvelopesToErase`], or of the removal of an account.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErasureSelection {
     /// Envelopes with these ids.

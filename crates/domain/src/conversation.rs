@@ -75,6 +75,9 @@ pub struct ConversationSummary {
     pub title: String,
     /// Revision number of the conversation: 1 at the first save, and incremented by each change.
     pub revision: u32,
+    /// Time of the first save, in Unix milliseconds; 0 if an earlier version of the node made it.
+    #[serde(default)]
+    pub created_ms: i64,
     /// Time of the last save, in Unix milliseconds.
     pub updated_ms: i64,
     /// Size of the content as JSON.
@@ -188,7 +191,7 @@ mod tests {
 
     fn summary(id: usize, revision: u32, size_bytes: usize) -> ConversationSummary {
         let (id, title) = (id.to_string(), String::new());
-        ConversationSummary { id, title, revision, updated_ms: 0, size_bytes }
+        ConversationSummary { id, title, revision, created_ms: 0, updated_ms: 0, size_bytes }
     }
 
     #[test]

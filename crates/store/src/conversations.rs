@@ -82,6 +82,30 @@ impl Store {
             .ok_or_else(|| ConversationError::Unavailable("the search was cancelled".to_owned()))
     }
 
+    /// Lists the owner and id of each conversation that was begun after `since_ms` (Unix milliseconds). Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn conversations_created_after(
+        &self,
+        since_ms: i64,
+    ) -> Result<Vec<(String, String)>, StoreError> {
+        self.read(|txn| {
+            let mut found = Vec::new();
+            let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else {
+                return Ok(found);
+            };
+            for row in table.iter()? {
+                let (key, json) = row?;
+                let (owner, id) = key.value();
+                if parse_json_row::<ConversationSummary>(id, json.value())?.created_ms > since_ms {
+                    found.push((owner.to_owned(), id.to_owned()));
+                }
+            }
+            Ok(found)
+        })
+    }
+
     /// Lists the conversations of a ledger account or storage id (see [`selects_owner`]), even if no new ones may be
     /// saved. Blocks on disk I/O.
     ///
@@ -148,6 +172,7 @@ impl Store {
             id: id.clone(),
             title: content.title.clone(),
             revision: expected_revision.checked_add(1).ok_or(ConversationError::Conflict)?,
+            created_ms: now_ms,
             updated_ms: now_ms,
             size_bytes: json.len(),
         };
@@ -244,13 +269,19 @@ impl<'t> ConversationTables<'t> {
         if let Err(error) = summary.check_can_save(&read_summaries(&self.summaries, owner)?) {
             return Ok(Err(error));
         }
-        self.insert(owner, summary, json)?;
-        Ok(Ok(summary.clone()))
+        let created_ms = stored.as_ref().map_or(summary.created_ms, |it| it.1.created_ms);
+        let summary = ConversationSummary { created_ms, ..summary.clone() };
+        self.insert(owner, &summary, json)?;
+        Ok(Ok(summary))
     }
 
     /// Removes erased answers from the saved conversations too. Erasing by envelope id removes only those answers;
-    /// erasing by account, or everything, deletes whole conversations.
-    pub(super) fn erase(&mut self, erasure: &EnvelopesToErase) -> Result<(), redb::Error> {
+    /// erasing by account, or everything, deletes the whole conversations that were begun by `until_ms`.
+    pub(super) fn erase(
+        &mut self,
+        erasure: &EnvelopesToErase,
+        until_ms: i64,
+    ) -> Result<(), redb::Error> {
         let mut rows = Vec::new();
         for row in self.summaries.iter()? {
             let (key, json) = row?;
@@ -264,11 +295,12 @@ impl<'t> ConversationTables<'t> {
             }
             EnvelopesToErase::Owner(account) => rows
                 .iter()
-                .filter(|(owner, _)| selects_owner(account, owner))
+                .filter(|(owner, it)| selects_owner(account, owner) && it.created_ms <= until_ms)
                 .try_for_each(|(owner, it)| self.remove(owner, &it.id)),
-            EnvelopesToErase::All => {
-                rows.iter().try_for_each(|(owner, it)| self.remove(owner, &it.id))
-            }
+            EnvelopesToErase::All => rows
+                .iter()
+                .filter(|(_, it)| it.created_ms <= until_ms)
+                .try_for_each(|(owner, it)| self.remove(owner, &it.id)),
         }
     }
 

@@ -14,12 +14,10 @@ use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
 use redb::{ReadableTable, WriteTransaction};
 
-use super::revoked::append_revoked_key;
+use super::revoked::{RevokedKeys, append_revoked_key};
 use super::rows::{parse_json_row, prefix_upper_bound};
 use super::writer::WriteOp;
-use super::{
-    KeyValueTable, KeyValueWriteBatch, Store, StoreError, log, missing_table_as_none, revoked,
-};
+use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError, log, missing_table_as_none};
 
 pub(super) fn daily_usage_key_prefix(day: u32) -> String {
     format!("day/{day:010}/")
@@ -113,18 +111,26 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn load_api_key_registry(&self, now_ms: i64) -> Result<ApiKeyRegistry, StoreError> {
-        let mut accounts = self.rows_with_prefix(KeyValueTable::Keys, "")?;
-        if let Some(dir) = &self.shared.data_dir {
-            let changed = revoked::remove_revoked_keys(dir, &mut accounts)
-                .map_err(|error| StoreError::Read(error.to_string()))?;
-            // They were revoked on a full disk. If this fails too, the next start tries again.
-            for account in &changed {
+        let mut accounts: Vec<Account> = self.rows_with_prefix(KeyValueTable::Keys, "")?;
+        let revoked = self.revoked_keys()?;
+        for account in &mut accounts {
+            if account.keys.extract_if(.., |key| revoked.contains(&key.digest)).count() > 0 {
+                // They were revoked on a full disk. If this fails too, the next start tries again.
                 self.enqueue_account_write(account);
             }
         }
         let days = days_of_month(utc_days_since_epoch(now_ms)).filter(|it| *it != ALL_TIME);
         let usage = days.map(|day| self.usage_totals(day)).collect::<Result<Vec<_>, _>>()?.concat();
         Ok(ApiKeyRegistry::new(accounts, &usage, now_ms))
+    }
+
+    /// Reads the latest revocations. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn revoked_keys(&self) -> Result<RevokedKeys, StoreError> {
+        let read = self.shared.data_dir.as_deref().map(RevokedKeys::read).transpose();
+        Ok(read.map_err(|error| StoreError::Read(error.to_string()))?.unwrap_or_default())
     }
 
     /// Queues the write of an account without waiting for it, since a compaction would delay it. Does nothing on a full

@@ -105,6 +105,7 @@ pub use patterns::{
 };
 pub use proposals::SaveProposalOutcome;
 pub use replica::ReplicaClusterMembership;
+pub use revoked::RevokedKeys;
 pub use rows::{KeyValueTable, KeyValueWriteBatch};
 use wal::WalRecord;
 use writer::{PendingWriteGuard, StoreWriter, WriteJob, WriteOp, WriteOpResult};

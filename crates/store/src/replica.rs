@@ -5,6 +5,7 @@ use bizra_domain::ledger::{
 };
 use bizra_os::clock;
 use bizra_proof::bytes::to_hex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError, ledger, metadata};
@@ -12,6 +13,11 @@ use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError, ledger, metada
 const MEMBERSHIP_KEY: &str = "replica/membership";
 const LEASES_KEY: &str = "replica/leases";
 const INHERITED_USAGE_PREFIX: &str = "replica/inherited/";
+const TOKEN_VERSION_PREFIX: &str = "replica/token-version/";
+const ERASURES_PREFIX: &str = "replica/erasures/";
+
+/// Size of the erasures before the latest that a replica remembers, as JSON.
+const ERASURES_BYTES_MAX: usize = 1 << 20;
 
 /// Record that this node is a replica in a cluster: a group of nodes that share one PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +101,57 @@ impl Store {
         membership: &ReplicaClusterMembership,
     ) -> Result<(), StoreError> {
         self.write_row(KeyValueTable::Ledger, MEMBERSHIP_KEY, membership).await
+    }
+
+    /// Reads how often the token of `cluster` had been rotated when this node last saved it. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn token_version(&self, cluster: &str) -> Result<u64, StoreError> {
+        Ok(self
+            .read_row(KeyValueTable::Ledger, &format!("{TOKEN_VERSION_PREFIX}{cluster}"))?
+            .unwrap_or(0))
+    }
+
+    /// Saves the [version](Store::token_version) of the token that is in the token file.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn save_token_version(&self, cluster: &str, version: u64) -> Result<(), StoreError> {
+        self.write_row(KeyValueTable::Ledger, &format!("{TOKEN_VERSION_PREFIX}{cluster}"), &version)
+            .await
+    }
+
+    /// Reads the latest erasures of `cluster` that this node has carried out, oldest first. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn applied_erasures<T: DeserializeOwned>(
+        &self,
+        cluster: &str,
+    ) -> Result<Vec<T>, StoreError> {
+        Ok(self
+            .read_row(KeyValueTable::Ledger, &format!("{ERASURES_PREFIX}{cluster}"))?
+            .unwrap_or_default())
+    }
+
+    /// Replaces the [applied erasures](Store::applied_erasures) with the last of `erasures` and 1 MiB of those before it.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn save_applied_erasures(
+        &self,
+        cluster: &str,
+        erasures: &[impl Serialize],
+    ) -> Result<(), StoreError> {
+        let mut bytes = 0;
+        let has_room = |erasure: &_| {
+            bytes += serde_json::to_vec(erasure).map_or(0, |it| it.len());
+            bytes <= ERASURES_BYTES_MAX
+        };
+        let earlier = erasures.iter().rev().skip(1).take_while(has_room).count();
+        let last = &erasures[erasures.len().saturating_sub(earlier + 1)..];
+        self.write_row(KeyValueTable::Ledger, &format!("{ERASURES_PREFIX}{cluster}"), &last).await
     }
 
     /// Replaces the stored leases: the shares of API key budgets that this replica may spend.

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use bizra_domain::ledger::{Account, KEYS_MAX};
+use bizra_domain::ledger::KEYS_MAX;
 use bizra_proof::digest::Digest;
 
 const FILE: &str = "revoked-keys";
@@ -46,20 +46,20 @@ pub(super) fn append_revoked_key(data_dir: &Path, digest: &Digest) -> io::Result
     file.sync_data()
 }
 
-/// Removes the revoked keys from `accounts`, and returns the accounts that changed.
-pub(super) fn remove_revoked_keys(
-    data_dir: &Path,
-    accounts: &mut [Account],
-) -> io::Result<Vec<Account>> {
-    let bytes = match fs::read(data_dir.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        result => result?,
-    };
-    let revoked: HashSet<_> = bytes.chunks_exact(ENTRY_BYTES).collect();
-    let changed = accounts.iter_mut().filter_map(|account| {
-        let count = account.keys.len();
-        account.keys.retain(|key| !revoked.contains(&key.digest.as_bytes()[..ENTRY_BYTES]));
-        (account.keys.len() < count).then(|| account.clone())
-    });
-    Ok(changed.collect())
+/// The API keys that this node has revoked most recently, at most [`KEYS_MAX`].
+#[derive(Debug, Default)]
+pub struct RevokedKeys(HashSet<[u8; ENTRY_BYTES]>);
+
+impl RevokedKeys {
+    pub(super) fn read(data_dir: &Path) -> io::Result<Self> {
+        match fs::read(data_dir.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            bytes => Ok(Self(bytes?.as_chunks().0.iter().copied().collect())),
+        }
+    }
+
+    /// Whether the key with this digest is one of them.
+    pub fn contains(&self, digest: &Digest) -> bool {
+        self.0.contains(&digest.as_bytes()[..ENTRY_BYTES])
+    }
 }

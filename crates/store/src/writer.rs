@@ -670,7 +670,7 @@ fn run_transaction<'a>(
                     WriteOpResult::Appended(appended)
                 }
                 WriteOp::Erase { erasure, until_ms } => {
-                    ConversationTables::open(&txn)?.erase(erasure)?;
+                    ConversationTables::open(&txn)?.erase(erasure, *until_ms)?;
                     let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
                     WriteOpResult::Erased(log.erase(erasure, *until_ms)?)
                 }

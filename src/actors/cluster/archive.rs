@@ -9,7 +9,7 @@ use bizra_cluster::protocol::{ErasureSelection, ReplicaRow};
 use bizra_cluster::{ConnectionSettings, DatabaseConnection};
 use bizra_domain::envelope_search::{EnvelopeSearch, SearchScope};
 use bizra_domain::ledger::account_from_client_storage_id;
-use bizra_domain::replica::StoredEnvelope;
+use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::bytes::from_hex;
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, SealedEnvelope};
 use bizra_proof::tlog::LogVerifierKey;
@@ -23,6 +23,9 @@ use crate::messages::cluster::ClusterError;
 
 /// Longest wait of a read for the live replicas' uploads.
 const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Longest wait of a revocation for the live replicas to confirm it.
+const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Longest wait of an erasure for the live replicas to compact their stores.
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -87,6 +90,20 @@ impl ArchiveReader {
         Ok(ReplicaList { replicas: rows.into_iter().map(to_replica_info).collect() })
     }
 
+    pub(super) async fn lagging_replicas(
+        &self,
+        revision: u64,
+    ) -> Result<Vec<String>, ClusterError> {
+        let deadline = Instant::now() + CONFIRMATION_WAIT_MAX;
+        loop {
+            let lagging = self.connection().await?.list_lagging_replicas(revision).await?;
+            if Instant::now() >= deadline || lagging.iter().all(|it| it.2 != ReplicaState::Live) {
+                return Ok(lagging.iter().map(|(id, name, _)| replica_label(name, id)).collect());
+            }
+            sleep(SYNC_INTERVAL_MIN).await;
+        }
+    }
+
     pub(super) async fn find(
         &self,
         id: EnvelopeId,
@@ -149,9 +166,13 @@ impl ArchiveReader {
         }
         let pending =
             connection.list_replicas().await?.into_iter().filter(|it| it.has_pending_erasure);
-        let pending_replicas = pending.map(|it| format!("{} ({:.8})", it.name, it.log)).collect();
+        let pending_replicas = pending.map(|it| replica_label(&it.name, &it.log)).collect();
         Ok(EraseEnvelopesResponse { erased, pending_replicas })
     }
+}
+
+fn replica_label(name: &str, id: &str) -> String {
+    format!("{name} ({id:.8})")
 }
 
 /// Waits until each live replica has completed an upload that began after this call, or for `limit`.

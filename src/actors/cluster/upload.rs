@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_cluster::protocol::{
-    ErasureSelection, LogSegmentUpload, PendingErasure, PruneRequest, SigningKeyRow, UploadRequest,
+    Erasure, ErasureSelection, LogSegmentUpload, PendingErasure, PruneRequest, SigningKeyRow,
+    UploadRequest,
 };
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
 use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
-use bizra_domain::pattern::document::DocumentSelection;
+use bizra_domain::pattern::document::{DocumentId, DocumentSelection};
 use bizra_domain::personal_data::RemovedAccount;
 use bizra_domain::preference::PreferencesToDelete;
 use bizra_os::clock;
@@ -187,50 +188,70 @@ impl UploadSession {
     async fn apply_erasure(
         &mut self,
         service: &ClusterService,
-        erasure: PendingErasure,
+        PendingErasure { id, erasure, age_ms }: PendingErasure,
     ) -> Result<(), ClusterError> {
-        let actor = &service.actor;
-        // A replica that was cut off keeps the answers that it gave after the erasure was requested.
-        let until_ms = clock::now_ms() - erasure.age_ms;
-        let mut cached = ConversationsToErase::All;
-        if let ErasureSelection::RemovedAccount(removed) = &erasure.selection {
-            delete_account_data(service, removed).await?;
-            cached = cached_conversations_of(removed.storage_id.as_deref());
+        let (store, cluster) = (&service.actor.store, self.membership.cluster.clone());
+        let mut applied: Vec<Erasure> =
+            store.run_blocking(move |it| it.applied_erasures(&cluster)).await?;
+        // One that was written back comes again under a new id.
+        if applied.iter().all(|it| it.requested_us != erasure.requested_us) {
+            // A replica that was cut off keeps the answers and conversations from after the erasure was requested.
+            erase_own_data(service, &erasure.selection, clock::now_ms() - age_ms).await?;
+            applied.push(erasure);
+            store.save_applied_erasures(&self.membership.cluster, &applied).await?;
         }
-        let erased = actor.edge.erase_prompt_cache(Deadline::after(CALL_TIMEOUT), cached).await?;
-        erased.map_err(ClusterError::new)?;
-        let selection: EnvelopesToErase = erasure.selection.into();
-        // The key's name may be mistyped, and evidence cannot be collected again.
-        let may_be_in_evidence = match &selection {
-            EnvelopesToErase::Owner(account) => {
-                let account = account.clone();
-                actor.store.run_blocking(move |store| store.has_answered(&account)).await?
-            }
-            _ => true,
-        };
-        if may_be_in_evidence {
-            let deadline = Deadline::after(CALL_TIMEOUT);
-            actor.gossip.forget_evidence(deadline).await?.map_err(ClusterError::new)?;
-        }
-        if let Some(attachments) = DocumentSelection::attachments_of(&selection) {
-            let deadline = Deadline::after(CALL_TIMEOUT);
-            actor
-                .pattern_memory
-                .forget_documents(deadline, attachments)
-                .await?
-                .map_err(ClusterError::new)?;
-        }
-        actor.store.erase_envelopes(selection, until_ms).await?;
-        self.membership.last_erasure = erasure.id;
+        self.membership.last_erasure = id;
         // Save before compacting: the store retries a failed compaction by itself.
-        actor.store.save_cluster_membership(&self.membership).await?;
-        actor.store.compact_database().await?;
+        store.save_cluster_membership(&self.membership).await?;
+        store.compact_database().await?;
         // Report the compaction immediately, because pruning may soon free more pages.
         self.connection
             .upload(UploadRequest { is_compacted: true, ..empty_request(&self.membership) })
             .await?;
         Ok(())
     }
+}
+
+async fn erase_own_data(
+    service: &ClusterService,
+    selection: &ErasureSelection,
+    until_ms: i64,
+) -> Result<(), ClusterError> {
+    let actor = &service.actor;
+    let mut cached = ConversationsToErase::All;
+    if let ErasureSelection::RemovedAccount(removed) = selection {
+        delete_account_data(service, removed).await?;
+        cached = cached_conversations_of(removed.storage_id.as_deref());
+    }
+    let erased = actor.edge.erase_prompt_cache(Deadline::after(CALL_TIMEOUT), cached).await?;
+    erased.map_err(ClusterError::new)?;
+    let selection: EnvelopesToErase = selection.clone().into();
+    // The key's name may be mistyped, and evidence cannot be collected again.
+    let may_be_in_evidence = match &selection {
+        EnvelopesToErase::Owner(account) => {
+            let account = account.clone();
+            actor.store.run_blocking(move |store| store.has_answered(&account)).await?
+        }
+        _ => true,
+    };
+    if may_be_in_evidence {
+        let deadline = Deadline::after(CALL_TIMEOUT);
+        actor.gossip.forget_evidence(deadline).await?.map_err(ClusterError::new)?;
+    }
+    let later =
+        actor.store.run_blocking(move |it| it.conversations_created_after(until_ms)).await?;
+    let kept =
+        later.into_iter().map(|(owner, id)| DocumentId::attachment_folder(owner, &id)).collect();
+    if let Some(attachments) = DocumentSelection::attachments_of(&selection, kept) {
+        let deadline = Deadline::after(CALL_TIMEOUT);
+        actor
+            .pattern_memory
+            .forget_documents(deadline, attachments)
+            .await?
+            .map_err(ClusterError::new)?;
+    }
+    actor.store.erase_envelopes(selection, until_ms).await?;
+    Ok(())
 }
 
 /// Deletes the data of a removed account that an erasure of its envelopes would leave on this replica.

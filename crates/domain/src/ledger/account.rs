@@ -93,6 +93,9 @@ impl KeyChange {
 }
 
 impl Account {
+    /// Version of a replica's copy that lacks a limit from a later release, and so must never be written to the database.
+    pub const READ_ONLY_VERSION: u64 = i64::MAX as u64 - 1;
+
     /// Creates an account with a default key, whose secret has the given digest.
     pub fn new(name: &str, digest: Digest, limits: ApiKeyLimits) -> Self {
         let keys = vec![ApiKey::new(DEFAULT_LABEL, digest)];
@@ -142,6 +145,49 @@ impl Account {
         let kept = after.map_or(&[][..], |it| &it.keys);
         let digests = self.keys.iter().map(|key| key.digest);
         digests.filter(|digest| kept.iter().all(|key| key.digest != *digest)).collect()
+    }
+
+    /// Compares this account from the replicas' database with a replica's `own` copy and the keys that it has seen revoked.
+    /// Returns what the database should have instead, if it has lost a change.
+    ///
+    /// A revoked key stays revoked, and otherwise the higher version wins. A key that only one side has is suspended until the
+    /// owner has checked it: the other side may have revoked it, or the key that created it. So are all keys after two different
+    /// changes with one version, which cannot be ordered.
+    pub fn repaired(
+        &self,
+        own: Option<&Self>,
+        is_revoked: impl Fn(&Digest) -> bool,
+    ) -> Option<Self> {
+        if self.version == Self::READ_ONLY_VERSION {
+            return None;
+        }
+        let own = own.filter(|it| it.version != Self::READ_ONLY_VERSION).unwrap_or(self);
+        let latest = if own.version > self.version { own } else { self };
+        let mut repaired = latest.clone();
+        repaired.keys.retain(|key| !is_revoked(&key.digest));
+        // Suspensions differ after a restore of one data directory.
+        let content = |account: &Self| {
+            let keys = account.keys.iter().filter(|key| !is_revoked(&key.digest));
+            (
+                account.limits.clone(),
+                Vec::from_iter(keys.map(|key| (key.digest, key.limits.clone()))),
+            )
+        };
+        // Replicas from before accounts existed change a record without raising its version from 0.
+        if own.version == self.version && own.version > 0 && content(own) != content(self) {
+            repaired.suspend_keys();
+        }
+        if repaired == *self {
+            return None;
+        }
+        for key in &mut repaired.keys {
+            let is_on_both_sides = own.keys.iter().any(|it| it.digest == key.digest)
+                && self.keys.iter().any(|it| it.digest == key.digest && !it.is_suspended);
+            key.is_suspended |= !is_on_both_sides;
+        }
+        // A version beyond the replica's own would hide a later one that another replica still has.
+        repaired.version = repaired.version.max(self.version + 1);
+        Some(repaired)
     }
 
     pub(super) fn key(&self, label: &str) -> Option<&ApiKey> {

@@ -86,17 +86,24 @@ pub enum DocumentSelection {
     Folder(DocumentId),
     /// All documents of the account with this id.
     Account(String),
-    /// The attachments of all conversations of this ledger account, or of all accounts.
-    Attachments(Option<String>),
+    /// The attachments of conversations.
+    Attachments {
+        /// Ledger account whose conversations they are; `None` for all.
+        account: Option<String>,
+        /// [Folders](DocumentId::attachment_folder) that are not selected.
+        kept: Vec<DocumentId>,
+    },
 }
 
 impl DocumentSelection {
-    /// Selects the attachments of the conversations that `erasure` deletes; `None` if it deletes only some answers.
-    pub fn attachments_of(erasure: &EnvelopesToErase) -> Option<Self> {
+    /// Selects the attachments of the conversations that `erasure` deletes, except the folders `kept`; `None` if it deletes only some answers.
+    pub fn attachments_of(erasure: &EnvelopesToErase, kept: Vec<DocumentId>) -> Option<Self> {
         match erasure {
             EnvelopesToErase::Ids(_) => None,
-            EnvelopesToErase::Owner(account) => Some(Self::Attachments(Some(account.clone()))),
-            EnvelopesToErase::All => Some(Self::Attachments(None)),
+            EnvelopesToErase::Owner(account) => {
+                Some(Self::Attachments { account: Some(account.clone()), kept })
+            }
+            EnvelopesToErase::All => Some(Self::Attachments { account: None, kept }),
         }
     }
 
@@ -106,10 +113,11 @@ impl DocumentSelection {
             Self::One(it) => document == it,
             Self::Folder(it) => document.is_in(it),
             Self::Account(it) => document.account == *it,
-            Self::Attachments(account) => {
+            Self::Attachments { account, kept } => {
                 let owner = account_from_client_storage_id(&document.account);
                 document.attachment_name().is_some()
                     && account.as_ref().is_none_or(|it| it == owner)
+                    && !kept.iter().any(|it| document.is_in(it))
             }
         }
     }

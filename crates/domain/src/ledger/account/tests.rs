@@ -229,3 +229,62 @@ fn a_new_key_for_a_revoked_account_removes_no_limit() {
     let expected = json!({ "tokens_per_day": 2, "models": ["small"], "memory": true });
     assert_eq!(node.0.account("a").unwrap().limits, serde_json::from_value(expected).unwrap());
 }
+
+proptest! {
+    /// Each step of a history rotates the key, adds one, revokes one or changes a limit.
+    #[test]
+    fn replicas_restore_the_latest_version_in_any_order(
+        steps in prop::collection::vec(0..4_u8, 1..12),
+        database_at: prop::sample::Index,
+        replicas_at in prop::collection::vec(any::<prop::sample::Index>(), 1..5),
+    ) {
+        let digest = |at: usize| domain_separated_digest(&at.to_le_bytes());
+        let mut history = vec![Account::new("ann", digest(0), ApiKeyLimits::default())];
+        for (at, step) in (1..).zip(steps) {
+            let (name, change) = match step {
+                0 => ("ann".to_owned(), KeyChange::Rotate),
+                1 => (format!("ann:k{at}"), create(json!({}))),
+                2 => (format!("ann:k{}", at - 1), KeyChange::Revoke),
+                _ => ("ann".to_owned(), KeyChange::MergeLimits(Map::from_iter([("tokens_per_day".to_owned(), json!(at))]))),
+            };
+            let changed = Account::changed(history.last(), &KeyName::parse(&name).unwrap(), &change, digest(at), NOW_MS);
+            history.extend(changed);
+        }
+        let promoted = database_at.get(&history);
+        let mut database = promoted.clone();
+        let latest = replicas_at.iter().chain([&database_at]).map(|it| it.index(history.len())).max().unwrap();
+        for at in replicas_at.iter().map(|it| it.index(history.len())) {
+            let revoked = Vec::from_iter(history[..=at].windows(2).flat_map(|it| it[0].revoked_digests(Some(&it[1]))));
+            database = database.repaired(Some(&history[at]), |it| revoked.contains(it)).unwrap_or(database);
+        }
+        let mut expected = history[latest].clone();
+        for key in &mut expected.keys {
+            key.is_suspended = promoted.keys.iter().all(|it| it.digest != key.digest);
+        }
+        prop_assert_eq!(database, expected);
+    }
+}
+
+#[test]
+fn changes_on_both_sides_of_a_failover_revive_no_key_and_no_limit() {
+    let digest = domain_separated_digest(b"secret");
+    let with_budget = |version, tokens| Account {
+        version,
+        ..Account::new(
+            "ann",
+            digest,
+            ApiKeyLimits { tokens_per_day: Some(tokens), ..Default::default() },
+        )
+    };
+    let repaired = with_budget(7, 900).repaired(None, |_| true).unwrap();
+    assert_eq!((repaired.version, repaired.keys.len()), (8, 0));
+    let repaired = with_budget(7, 900).repaired(Some(&with_budget(7, 5)), |_| false).unwrap();
+    assert_eq!((repaired.version, repaired.keys[0].is_suspended), (8, true));
+    let mut with_new_key = with_budget(8, 900);
+    with_new_key.keys.push(ApiKey::new("spare", domain_separated_digest(b"spare")));
+    let repaired = with_new_key.repaired(Some(&with_budget(7, 900)), |it| *it == digest).unwrap();
+    assert_eq!((repaired.keys.len(), repaired.keys[0].is_suspended), (1, true));
+    let unreadable = with_budget(Account::READ_ONLY_VERSION, 0);
+    assert_eq!(with_budget(7, 900).repaired(Some(&unreadable), |_| false), None);
+    assert_eq!(unreadable.repaired(None, |_| true), None);
+}
