@@ -19,9 +19,10 @@ const CONSUME: &str = "/pci/envelope/verify?consume=true";
 async fn until_ready(client: &Client, is_ready: bool) -> Value {
     let reached = async {
         loop {
-            let (status, health) = client.get("/health").await;
             let (_, ready) = client.get("/../../readyz").await;
             if (ready["status"] == "ready") == is_ready {
+                // Afterwards, or it could come from the cached snapshot before the change.
+                let (status, health) = client.get("/health").await;
                 return json!({ "status": status, "health": health, "ready": ready });
             }
             tokio::time::sleep(SECOND / 20).await;
