@@ -39,8 +39,8 @@ function Transcript({ chat, shown }) {
     scroller.current.scrollTop = scroller.current.scrollHeight;
     lastTop.current = scroller.current.scrollTop;
   };
-  const onScroll = () => {
-    const { scrollTop, scrollHeight, clientHeight } = scroller.current;
+  // Not `scroller.current`: the last scroll event can arrive after the transcript is gone.
+  const onScroll = ({ currentTarget: { scrollTop, scrollHeight, clientHeight } }) => {
     const distance = scrollHeight - scrollTop - clientHeight;
     // Content that shrinks also lowers `scrollTop`, but leaves the view at the end.
     if (scrollTop < lastTop.current && distance > 1) follows.current = false;
