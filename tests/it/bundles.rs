@@ -179,10 +179,14 @@ async fn tampering_with_any_response_field_fails_verification() {
 async fn a_one_token_response_is_small_salted_and_matches_the_schema() {
     let fixture = ProofFixture::new().await;
     let request = json!({ "messages": [{ "role": "user", "content": "Hi" }], "max_tokens": 1 });
-    let (response, repeated) = (
+    let (mut response, repeated) = (
         fixture.post("/v1/chat/completions", &request).await,
         fixture.post("/v1/chat/completions", &request).await,
     );
+    // The number of digits in a duration depends on the machine's load.
+    for duration in response["bizra"]["times"].as_object_mut().unwrap().values_mut() {
+        *duration = json!(0.5);
+    }
     let text = response.to_string();
     assert!(text.len() <= 2000 && !text.contains("correctness"), "{} bytes: {text}", text.len());
     let payload = &response["bizra"]["envelope"]["payload"];

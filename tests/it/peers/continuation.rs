@@ -33,10 +33,14 @@ async fn start_laptop_and_desktops(
     for member in [&one, &other] {
         assert_eq!(member.join(&invitation).await.0, 200);
     }
+    wait_for_both_models(&laptop).await;
+    (laptop, [one, other])
+}
+
+async fn wait_for_both_models(laptop: &Machine) {
     laptop
         .wait_for_peers("both models", |peers| peers.iter().filter(|it| has_model(it)).count() == 2)
         .await;
-    (laptop, [one, other])
 }
 
 /// The member that is answering.
@@ -100,11 +104,18 @@ async fn other_weights_of_the_same_name_do_not_continue() {
                     .collect::<Vec<_>>(),
             );
             member.client.post("/federation/leave", &json!({})).await;
-            let error = stream.end().await.unwrap_err();
-            assert!(error.contains("the model digest differs"), "{error}");
-            return;
+            let envelope = match stream.end().await {
+                Ok(envelope) => envelope,
+                Err(error) => {
+                    return assert!(error.contains("the model digest differs"), "{error}");
+                }
+            };
+            // The engine had written its whole answer before it was frozen.
+            assert!(envelope["payload"]["parts"].is_null(), "{envelope}");
+            assert_eq!(member.join(&laptop.invite(1).await).await.0, 200);
         }
         send_signal(Signal::CONT, &all_engines);
+        wait_for_both_models(&laptop).await;
     }
     panic!("every stream ended before the fault was injected");
 }
