@@ -10,7 +10,7 @@ kind: Service
 metadata:
   name: bizra-api
 spec:
-  # Keeps a client's prompt cache and saved conversations on one replica. An ingress needs its own affinity setting.
+  # Keeps a client's prompt cache on one replica. An ingress needs its own affinity setting.
   sessionAffinity: ClientIP
   selector:
     app: bizra

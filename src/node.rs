@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_cluster::ConnectionSettings;
+use bizra_cluster::{ConnectionSettings, Database};
 use bizra_config::Config;
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::embedding::{Embed, EmbedderId};
@@ -62,7 +62,6 @@ use crate::supervisor::{ChildSet, ChildSpec, RootSupervisor, RootSupervisorExit}
 
 mod accounts;
 mod child_specs;
-mod cluster_settings;
 mod embedder;
 mod keys;
 mod lan;
@@ -195,12 +194,15 @@ struct NodeStartupResources {
     constitution: Constitution,
     prepared: PreparedConfig,
     embedder: Option<EmbeddingModel>,
-    cluster_database: Option<ConnectionSettings>,
+    database: Option<Database>,
 }
 
 impl NodeStartupResources {
     async fn acquire(config: &Config, passphrase: Option<Passphrase>) -> Result<Self, StartError> {
-        let cluster_database = cluster_settings::load(&config.cluster)?;
+        let settings = ConnectionSettings::from_config(&config.cluster);
+        let database = settings
+            .map_err(|(key, reason)| StartError::Cluster { key, reason })?
+            .map(Database::new);
         let data_dir = &config.node.data_dir;
         let lock = DirLock::acquire(data_dir)?;
         address_file::remove(data_dir);
@@ -220,7 +222,7 @@ impl NodeStartupResources {
         let constitution_path = config.gates.constitution.as_deref();
         let constitution = constitution_path.map_or_else(|| Ok(Constitution::default()), read)?;
         let embedder = EmbeddingModel::from_config(&config.embedding).await?;
-        Ok(Self { lock, store, keystore, constitution, prepared, embedder, cluster_database })
+        Ok(Self { lock, store, keystore, constitution, prepared, embedder, database })
     }
 }
 
@@ -242,15 +244,8 @@ async fn start_actors<T>(
         EmbedderId,
     ) -> (Option<ChildSpec>, T),
 ) -> Result<(InProcessNode, T), StartError> {
-    let NodeStartupResources {
-        lock,
-        store,
-        keystore,
-        constitution,
-        prepared,
-        embedder,
-        cluster_database,
-    } = resources;
+    let NodeStartupResources { lock, store, keystore, constitution, prepared, embedder, database } =
+        resources;
     let (data_dir, constitution_path) =
         (config.node.data_dir.clone(), config.gates.constitution.clone());
 
@@ -271,7 +266,7 @@ async fn start_actors<T>(
     let specs = ChildSpecBuilder::new(&config.supervisor, drain_timeout, &metrics, &events);
     let supervisor = RootSupervisor::create_addr(&metrics);
 
-    let store_actor = store::StoreActor { store: Arc::clone(&store) };
+    let store_actor = store::StoreActor { store: Arc::clone(&store), database: database.clone() };
     let (store_child, store_addr) = specs.actor_spec(store::NAME, move || store_actor.clone());
     let (identity_child, identity) = specs.actor_spec(identity::NAME, move || {
         identity::IdentityActor { keystore: Arc::clone(&keystore) }
@@ -289,12 +284,14 @@ async fn start_actors<T>(
 
     let (envelope_identity, envelope_gates, envelope_store) =
         (identity.clone(), gate_chain.clone(), Arc::clone(&store));
+    let envelope_database = database.clone();
     let (envelope_events, envelope_meter) = (events.clone(), metrics.envelope_meter());
     let (envelope_child, envelope) =
         specs.actor_spec(envelope::NAME, move || envelope::EnvelopeActor {
             identity: envelope_identity.clone(),
             gates: envelope_gates.clone(),
             store: Arc::clone(&envelope_store),
+            database: envelope_database.clone(),
             limits: ReplayWindowLimits::default(),
             now_ms: clock::now_ms,
             events: envelope_events.clone(),
@@ -304,12 +301,16 @@ async fn start_actors<T>(
     let membership = MembershipWatchSender::default();
     let webhook = config.hunter.webhook_file.as_deref().map(Webhook::from_file).transpose();
     let webhook = webhook.map_err(StartError::Webhook)?;
-    let (replica, leases) = match cluster_database {
-        Some(_) => Some(store.init_cluster_replica().await?).unzip(),
-        None if store.cluster_membership()?.is_some() && !config.cluster.may_leave => {
+    let (replica, leases) = match (&database, store.cluster_membership()?) {
+        (Some(_), _) => Some(store.init_cluster_replica().await?).unzip(),
+        (None, Some(_)) if !config.cluster.may_leave => {
             return Err(StartError::ReplicaWithoutDatabase);
         }
-        None => (None, None),
+        (None, Some(membership)) => {
+            store.adopt_document_copies(&membership.cluster).await?;
+            (None, None)
+        }
+        (None, None) => (None, None),
     };
     let mut key_registry = store
         .load_api_key_registry(clock::now_ms())?
@@ -355,11 +356,12 @@ async fn start_actors<T>(
         });
     }
 
+    let redactor = Arc::clone(&prepared.redaction.redactor);
     let redaction = Reloadable::from(prepared.redaction.clone());
     let secrets_actor = secrets::SecretsActor {
         store: Arc::clone(&store),
         setup: redaction.clone(),
-        is_replica: replica.is_some(),
+        database: database.clone(),
     };
     let (secrets_child, secrets) = specs.actor_spec(secrets::NAME, move || secrets_actor.clone());
 
@@ -368,6 +370,7 @@ async fn start_actors<T>(
         store: Arc::clone(&store),
         tracker: tracker.clone(),
         config: config.requests,
+        is_replica: replica.is_some(),
     };
     let (records_child, request_records) =
         specs.actor_spec(request_records::NAME, move || records_actor.clone());
@@ -446,6 +449,7 @@ async fn start_actors<T>(
     let documents = pattern_memory::DocumentIndexingDependencies {
         edge: Some(edge.clone()),
         accounts: accounts.clone(),
+        database: database.clone(),
         account_chunks_max: config.patterns.account_chunks_max,
     };
     let memory_actor = pattern_memory::PatternMemoryActor {
@@ -460,14 +464,15 @@ async fn start_actors<T>(
         specs.actor_spec(pattern_memory::NAME, move || memory_actor.clone());
 
     let cluster_actor =
-        cluster_database.zip(replica).map(|(settings, replica)| cluster::ClusterActor {
-            settings,
+        database.clone().zip(replica).map(|(database, replica)| cluster::ClusterActor {
+            database,
+            grace: config.cluster.grace_period(),
             replica,
             store: Arc::clone(&store),
             data_dir: data_dir.clone(),
             accounts: accounts.clone(),
-            set_token: Arc::new(move |token| {
-                auth.iter().for_each(|it| it.set_cluster_token(token))
+            set_tokens: Arc::new(move |token, hashes| {
+                auth.iter().for_each(|it| it.set_cluster_tokens(token, hashes.clone()))
             }),
             identity: identity.clone(),
             gossip: gossip.clone(),
@@ -475,11 +480,13 @@ async fn start_actors<T>(
             edge: edge.clone(),
             secrets: secrets.clone(),
             request_records: request_records.clone(),
+            tracker: tracker.clone(),
+            requests: config.requests,
             webhook: webhook.clone(),
             envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
         });
     if let Some(actor) = &cluster_actor {
-        Box::pin(actor.ensure_joined(config.cluster.may_leave))
+        Box::pin(actor.prepare(config.cluster.may_leave, &redactor))
             .await
             .map_err(|error| StartError::JoinCluster(error.into_cause()))?;
     }
@@ -502,7 +509,7 @@ async fn start_actors<T>(
     )?;
     let (models_child, models) = specs.actor_spec(models::NAME, move || models_actor.clone());
     let preferences_actor =
-        preferences::PreferencesActor::from_config(&config.preferences, &store, &metrics);
+        preferences::PreferencesActor::from_config(&config.preferences, &store, database, &metrics);
     let (preferences_child, preferences) =
         specs.actor_spec(preferences::NAME, move || preferences_actor.clone());
 

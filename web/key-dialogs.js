@@ -273,7 +273,7 @@ function KeyRow({ parent, status, show }) {
     if (isInUse) return signOut();
     if (!pending) return;
     show(html`<${Modal} title="${name} is revoked on this replica" onClose=${() => show(null)}>
-      <p>These have not confirmed it, and accept the key until they reach PostgreSQL: ${pending.join(", ")}.</p>
+      <p>These have not confirmed it, and accept the key until they reach PostgreSQL or their grace period ends: ${pending.join(", ")}.</p>
       <p class="actions"><button class="main" onClick=${() => show(null)}>Done</button></p>
     <//>`);
   });

@@ -54,7 +54,10 @@ export function Keys() {
   const { data, error } = usePolling("/api/v1/keys", 5, "keys");
   const [dialog, show] = useState(null);
   const [filter, setFilter] = useState("");
-  const all = data?.keys ?? [];
+  // Beyond the first page, accounts are found by the start of their name.
+  const isLater = data?.next && filter.trim() >= data.next;
+  const later = usePolling(isLater ? `/api/v1/keys?limit=${ROWS_MAX}&from=${encodeURIComponent(filter.trim())}` : null, 5, "keys");
+  const all = [...data?.keys ?? [], ...(isLater && later.data?.keys) || []];
   const matches = all.filter((it) => it.name.toLowerCase().includes(filter.trim().toLowerCase())).sort((a, b) => a.name.localeCompare(b.name));
   const opener = (form) => () => show(html`<${form} taken=${all.map((it) => it.name)} show=${show} />`);
   return html`<section>
@@ -70,7 +73,7 @@ export function Keys() {
     ${(all.length >= FILTER_MIN || filter) && html`<input type="search" aria-label="Filter by name" placeholder="Filter by name" onInput=${(event) => setFilter(event.target.value)} />`}
     ${data && matches.length === 0 && html`<p class="placeholder">${all.length ? "No account has such a name." : "No accounts yet. The first one ends access without a key."}</p>`}
     <ul>${matches.slice(0, ROWS_MAX).map((it) => html`<${AccountRow} key=${it.name} status=${it} show=${show} />`)}</ul>
-    ${matches.length > ROWS_MAX && html`<p class="quiet">And ${matches.length - ROWS_MAX} more. Use the filter to find them.</p>`}
+    ${matches.length > ROWS_MAX && html`<p class="quiet">And ${data.next ? "many" : matches.length - ROWS_MAX} more. Use the filter to find them.</p>`}
     ${dialog}
   </section>`;
 }

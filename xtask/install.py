@@ -1,6 +1,6 @@
 """Installs one tool in an empty directory, without root. xtask/src/tools.rs lists the tools and calls this script.
 
-    install.py venv|wheels|conda|hub|cassettes|browser DIRECTORY [PACKAGE...]
+    install.py venv|wheels|conda|hub|cassettes|debian|browser DIRECTORY [PACKAGE...]
     install.py bindings LIBRARY
 """
 
@@ -86,15 +86,31 @@ def browser(directory):
     elif shutil.which("apt-get") and platform.freedesktop_os_release()["ID"] == "debian":
         unpack_debian_packages(directory, "chromium-headless-shell", "fonts-dejavu-core")
         program = directory / "usr/lib/chromium/chromium-headless-shell"
-        libraries = {it.parent for it in directory.rglob("lib*.so*")}
         fonts = directory / "fonts.conf"
         fonts.write_text(f"<fontconfig><dir>/usr/share/fonts</dir><dir>{directory}/usr/share/fonts</dir></fontconfig>")
-        variables = {"LD_LIBRARY_PATH": ":".join(map(str, sorted(libraries))), "FONTCONFIG_FILE": fonts}
+        variables = {"LD_LIBRARY_PATH": library_path(directory), "FONTCONFIG_FILE": fonts}
     else:
         run("env", f"PLAYWRIGHT_BROWSERS_PATH={directory}", sys.executable, "-m", "playwright", "install", "--only-shell", "chromium")
         program = next(it for it in directory.rglob("*headless[-_]shell") if it.is_file())
+    write_launcher(directory / "chromium", program, variables)
+
+
+def debian(directory, name):
+    """Provides the program `name`: the machine's own, or that of Debian's package."""
+    if not (program := shutil.which(name)):
+        if not shutil.which("apt-get"):
+            sys.exit(f"install {name} with this system's package manager")
+        unpack_debian_packages(directory, name)
+        program = next(directory.glob(f"usr/*bin/{name}"))
+    write_launcher(directory / name, program, {"LD_LIBRARY_PATH": library_path(directory)})
+
+
+def library_path(directory):
+    return ":".join(sorted({str(it.parent) for it in directory.rglob("lib*.so*")}))
+
+
+def write_launcher(launcher, program, variables):
     command = shlex.join(["env", *(f"{name}={value}" for name, value in variables.items()), str(program)])
-    launcher = directory / "chromium"
     launcher.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
     launcher.chmod(0o755)
     run(launcher, "--version")

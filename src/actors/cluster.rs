@@ -1,18 +1,21 @@
 //! Actor that makes a node one replica of a cluster, through a shared PostgreSQL database (ADR 0029).
 //!
 //! It has three connections, so that neither a backlog of envelopes nor a large report delays a revocation: `sync`
-//! exchanges keys and leases, `upload` copies usage and envelopes, and `archive` serves reads. Inference uses none of
-//! them.
+//! exchanges keys and leases, `upload` copies usage, envelopes and records, and `archive` serves reads. Other actors
+//! reach the accounts' data through [`Database`], which this actor closes during an outage.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use bizra_cluster::protocol::{ApiKeyRow, ErasureSelection, OwnerToken};
-use bizra_cluster::{ConnectionSettings, DatabaseError};
-use bizra_store::{Store, StoreError, token_file};
+use bizra_cluster::protocol::{ApiKeyRow, ErasureSelection, OwnerTokens};
+use bizra_cluster::{Database, DatabaseError};
+use bizra_config::RequestsConfig;
+use bizra_gates::redaction::Redactor;
+use bizra_os::clock;
+use bizra_store::{ReplicaRecord, Store, StoreError};
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Notify};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -21,16 +24,18 @@ use tracing::{info, warn};
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::adapters::webhook::Webhook;
 use crate::messages::accounts::ClientAccounts;
-use crate::messages::addr::Addr;
+use crate::messages::addr::{Addr, Deadline};
 use crate::messages::backend::BackendMsg;
 use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
-use crate::messages::request_records::RequestRecordsMsg;
+use crate::messages::request_records::{RequestRecordsMsg, RequestTracker};
 use crate::messages::secrets::SecretsMsg;
 
 mod archive;
+mod import;
+mod records;
 mod sync;
 mod upload;
 
@@ -53,14 +58,16 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 /// Longest wait for the uploads at shutdown, which comes on top of `supervisor.stop_seconds`.
 pub const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Function that makes the HTTP server accept this owner's token instead of the previous one.
-pub type SetOwnerTokenFn = dyn Fn(&str) + Send + Sync;
+/// Function that gives the HTTP server this replica's token, if that is known, and the hashes of the other valid ones.
+pub type SetOwnerTokensFn = dyn Fn(Option<&str>, Vec<String>) + Send + Sync;
 
 /// Actor that owns a replica's connections to the shared database.
 #[derive(Clone)]
 pub struct ClusterActor {
-    /// Address and credentials of the database.
-    pub settings: ConnectionSettings,
+    /// The database.
+    pub database: Database,
+    /// Time for which credentials are accepted without the database; `None` for no limit.
+    pub grace: Option<Duration>,
     /// Id of this replica: that of its transparency log, in hex.
     pub replica: String,
     /// This replica's own store, which also mirrors the keys and leases for restarts during an outage.
@@ -69,8 +76,8 @@ pub struct ClusterActor {
     pub data_dir: PathBuf,
     /// API keys and budgets that requests are checked against.
     pub accounts: ClientAccounts,
-    /// Callback that installs the cluster's owner token in the HTTP server.
-    pub set_token: Arc<SetOwnerTokenFn>,
+    /// Callback that installs the cluster's tokens in the HTTP server.
+    pub set_tokens: Arc<SetOwnerTokensFn>,
     /// Identity actor, which signs the uploaded checkpoints.
     pub identity: Addr<IdentityMsg>,
     /// Gossip actor. Its evidence against federation members contains answers, so an erasure must delete it too.
@@ -83,6 +90,10 @@ pub struct ClusterActor {
     pub secrets: Addr<SecretsMsg>,
     /// Actor that has the records of a removed account's requests.
     pub request_records: Addr<RequestRecordsMsg>,
+    /// Source of the records that are uploaded.
+    pub tracker: RequestTracker,
+    /// Their retention.
+    pub requests: RequestsConfig,
     /// Webhook for the alert that the database has lost changes.
     pub webhook: Option<Webhook>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
@@ -90,17 +101,48 @@ pub struct ClusterActor {
 }
 
 impl ClusterActor {
-    /// Joins the cluster: uploads this node's API keys, and adopts the cluster's keys and token. Does nothing if the
-    /// node already belongs to a cluster, unless `may_leave` allows it to leave that one.
+    /// Prepares the replica before any actor starts. Unless it is a member already, or if `may_leave`, it joins the cluster
+    /// with its accounts. Then it uploads the accounts' data that its store has, whose fingerprints are those of `redactor`.
     ///
     /// # Errors
-    /// If the database is unreachable, or one of the node's keys has the name of a different key of the cluster.
-    pub async fn ensure_joined(&self, may_leave: bool) -> Result<(), ClusterError> {
-        if may_leave || self.store.run_blocking(Store::cluster_membership).await?.is_none() {
-            self.settings.create_schema().await?;
-            SyncSession::open(self, true).await?.sync(self, SyncPhase::Running).await?;
+    /// If either is needed and the database is unreachable, or an account has the name of a different one of the cluster.
+    pub async fn prepare(&self, may_leave: bool, redactor: &Redactor) -> Result<(), ClusterError> {
+        let cluster =
+            self.store.run_blocking(Store::cluster_membership).await?.map(|it| it.cluster);
+        for name in self.store.run_blocking(Store::unconfirmed_revocations).await? {
+            self.accounts.lock_key_registry().record_unconfirmed_revocation(name, Vec::new());
         }
-        Ok(())
+        let is_joining = may_leave || cluster.is_none();
+        if let Some(cluster) = cluster.filter(|_| !is_joining) {
+            let read = move |store: &Store| {
+                let tokens: OwnerTokens = store.replica_record(&cluster, ReplicaRecord::Tokens)?;
+                Ok((
+                    tokens,
+                    store.replica_record(&cluster, ReplicaRecord::SyncedMs)?,
+                    import::is_needed(store, &cluster)?,
+                ))
+            };
+            let (tokens, synced_ms, needs_import) = self.store.run_blocking(read).await?;
+            (self.set_tokens)(None, tokens.hashes);
+            self.trust_accounts_of(synced_ms);
+            if !needs_import {
+                return Ok(());
+            }
+        } else {
+            self.database.settings().create_schema().await?;
+        }
+        let mut session = SyncSession::open(self, is_joining).await?;
+        session.sync(self, SyncPhase::Running).await?;
+        self.database.set_outage(None);
+        import::run(self, &session.cluster, redactor, session.is_new_member).await
+    }
+
+    /// Starts the grace period at `synced_ms`, the time at which the accounts were up to date.
+    fn trust_accounts_of(&self, synced_ms: i64) {
+        if let Some(grace) = self.grace {
+            let grace_ms = i64::try_from(grace.as_millis()).unwrap_or(i64::MAX);
+            self.accounts.lock_key_registry().trust_until(synced_ms.saturating_add(grace_ms));
+        }
     }
 }
 
@@ -143,14 +185,19 @@ impl Actor for ClusterActor {
             actor: self.clone(),
             sync: Mutex::default(),
             upload: Mutex::default(),
-            archive: ArchiveReader::new(self.settings.clone()),
+            archive: ArchiveReader::new(self.database.settings().clone()),
             upload_trigger: Arc::default(),
             sync_error: ArcSwapOption::empty(),
             upload_error: ArcSwapOption::empty(),
         });
         // Keys may have been revoked while the node was down. If the database is unreachable, use the local copies.
         let first_round = async {
+            let until = Instant::now() + FIRST_SYNC_TIMEOUT - SYNC_INTERVAL;
             service.sync(SyncPhase::Running).await?;
+            // Keys may be refused until then, and not every load balancer asks whether a replica is ready.
+            while Instant::now() < until && service.sync_session().await?.is_comparing() {
+                service.sync(SyncPhase::Running).await?;
+            }
             UploadSession::open(self, Arc::clone(&service.upload_trigger)).await
         };
         match timeout(FIRST_SYNC_TIMEOUT, Box::pin(first_round)).await {
@@ -161,6 +208,7 @@ impl Actor for ClusterActor {
         let mut loops = JoinSet::new();
         loops.spawn(Arc::clone(&service).sync_periodically());
         loops.spawn(Arc::clone(&service).upload_periodically());
+        loops.spawn(refresh_secrets_periodically(self.secrets.clone()));
         Ok(ClusterActorState { service, loops })
     }
 
@@ -188,16 +236,17 @@ impl Actor for ClusterActor {
             }
             ClusterMsg::Lagging { reply } => context.spawn_reply(reply, async move {
                 check_last_error(&service.sync_error)?;
-                // The first sync may write a revocation back, and the second then learns its revision.
-                service.sync(SyncPhase::Running).await?;
+                // A revocation is confirmed by the sync after the one that has written it back.
+                if !service.actor.accounts.lock_key_registry().unconfirmed_revocations().is_empty()
+                {
+                    service.sync(SyncPhase::Running).await?;
+                }
                 service.sync(SyncPhase::Running).await?;
                 let revision = service.sync_session().await?.revision();
                 service.archive.lagging_replicas(revision).await
             }),
             ClusterMsg::RotateToken { reply } => context.spawn_reply(reply, async move {
-                let token =
-                    OwnerToken(token_file::generate().map_err(ClusterError::new)?.to_string());
-                service.sync_session().await?.connection.put_token(&token).await?;
+                service.sync_session().await?.connection.revoke_tokens().await?;
                 service.sync(SyncPhase::Running).await
             }),
             ClusterMsg::Usage { days, account, reply } => context.spawn_reply(reply, async move {
@@ -243,6 +292,54 @@ impl Actor for ClusterActor {
             ClusterMsg::EraseAccount { removed, reply } => context.spawn_reply(reply, async move {
                 service.archive()?.erase(ErasureSelection::RemovedAccount(removed)).await
             }),
+            ClusterMsg::Requests { scope, filter, before, limit, reply } => context
+                .spawn_reply(reply, async move {
+                    service.archive()?.list_requests(&scope, &filter, before, limit).await
+                }),
+            ClusterMsg::CancelRequests { scope, id, account, reply } => context
+                .spawn_reply(reply, async move {
+                    service.archive()?.cancel_requests(&scope, id, account).await
+                }),
+            ClusterMsg::ChangeConversation { scope, id, change, reply } => context
+                .spawn_reply(reply, async move {
+                    service.archive()?.change_conversation(&scope, id, change).await
+                }),
+            ClusterMsg::PutSignInCode { digest, lifetime, reply } => context
+                .spawn_reply(reply, async move {
+                    Ok(service.actor.database.put_sign_in_code(digest, lifetime).await?)
+                }),
+            ClusterMsg::RedeemSignInCode { digest, reply } => context
+                .spawn_reply(reply, async move {
+                    Ok(service.actor.database.redeem_sign_in_code(digest).await?)
+                }),
+            ClusterMsg::OpenStream { owner, id, recording, streams_max, reply } => context
+                .spawn_reply(reply, async move {
+                    if !service.actor.store.stores_envelope_bodies() {
+                        return Ok(false);
+                    }
+                    service
+                        .actor
+                        .database
+                        .open_stream(&owner, &id, &recording, streams_max)
+                        .await?;
+                    Ok(true)
+                }),
+            ClusterMsg::AppendStream { part, reply } => context.spawn_reply(reply, async move {
+                Ok(service.actor.database.append_stream(&part).await?)
+            }),
+            ClusterMsg::ReadStream { owner, id, start, reply } => context
+                .spawn_reply(reply, async move {
+                    Ok(service.actor.database.read_stream(&owner, &id, start).await?)
+                }),
+            ClusterMsg::DeleteStreams { owner, id, conversation, reply } => {
+                context.spawn_reply(reply, async move {
+                    Ok(service
+                        .actor
+                        .database
+                        .delete_streams(&owner, id.as_deref(), conversation.as_deref())
+                        .await?)
+                })
+            }
         }
         Ok(())
     }
@@ -291,6 +388,8 @@ impl ClusterService {
 
     async fn sync(&self, phase: SyncPhase) -> Result<(), ClusterError> {
         let mut slot = self.sync.lock().await;
+        let ClusterActor { accounts, database, .. } = &self.actor;
+        let number = accounts.begin_sync();
         let sync = async {
             let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
                 Some(session) => session,
@@ -301,8 +400,11 @@ impl ClusterService {
             Ok(())
         };
         let outcome = Box::pin(sync).await;
-        // Wake the budget waiters after a failed sync too, since that may also end their wait for a lease.
-        self.actor.accounts.wake_budget_waiters();
+        database.set_outage(outcome.clone().err().map(ClusterError::into_cause));
+        accounts.end_sync(outcome.is_ok().then_some(number));
+        if accounts.lock_key_registry().check_grace_period(clock::now_ms()).is_err() {
+            accounts.notify_revocation();
+        }
         record_outcome(&self.sync_error, "keys and budgets", outcome)
     }
 
@@ -338,6 +440,15 @@ impl ClusterService {
                 Err(_) => sleep(SYNC_INTERVAL).await,
             }
         }
+    }
+}
+
+/// Keeps the secrets in memory recent, since requests to providers go on with them in an outage.
+async fn refresh_secrets_periodically(secrets: Addr<SecretsMsg>) {
+    loop {
+        sleep(SYNC_INTERVAL).await;
+        // The sync reports an outage, and the supervisor an actor that is down.
+        let _ = secrets.refresh(Deadline::after(FIRST_SYNC_TIMEOUT)).await;
     }
 }
 

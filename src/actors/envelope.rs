@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bizra_api::envelope::EnvelopeSearchPage;
+use bizra_cluster::Database;
 use bizra_gates::gate::{ContentMetadata, ContentType, GateInput};
 use bizra_gates::profile::GateProfile;
 use bizra_proof::answer::ConversationChainLink;
@@ -56,6 +57,9 @@ const SIGN_ATTEMPTS_MAX: usize = 3;
 /// that the request is a retry, which must reuse the stored turn number.
 const RETRIED_TURNS_MAX: usize = 64;
 
+/// Maximum attempts at a turn that other replicas keep taking first.
+const TURN_ATTEMPTS_MAX: usize = 64;
+
 /// Timeout for fetching the active key from the identity actor at startup. On timeout, the first envelope fetches it.
 const KEY_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -68,6 +72,8 @@ pub struct EnvelopeActor {
     pub gates: Addr<GateChainMsg>,
     /// Database of the envelope log and the replay protection nonces, shared across actor restarts.
     pub store: Arc<Store>,
+    /// The replicas' database, which orders the turns of a conversation.
+    pub database: Option<Database>,
     /// Capacity limits of the nonce cache that detects replayed envelopes.
     pub limits: ReplayWindowLimits,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
@@ -84,6 +90,7 @@ pub struct EnvelopeService {
     identity: Addr<IdentityMsg>,
     gates: Addr<GateChainMsg>,
     store: Arc<Store>,
+    database: Option<Database>,
     now_ms: fn() -> i64,
     events: EventBus,
     meter: EnvelopeMeter,
@@ -115,6 +122,7 @@ impl Actor for EnvelopeActor {
             identity: self.identity.clone(),
             gates: self.gates.clone(),
             store: Arc::clone(&self.store),
+            database: self.database.clone(),
             now_ms: self.now_ms,
             events: self.events.clone(),
             meter: self.meter.clone(),
@@ -204,12 +212,12 @@ impl Actor for EnvelopeActor {
 impl EnvelopeService {
     async fn create(
         &self,
-        mut draft: EnvelopeDraft,
+        draft: EnvelopeDraft,
         charge: Option<Box<PendingUsageCharge>>,
         deadline: Deadline,
     ) -> Result<SealedEnvelope, SealError> {
         // An agent sends several requests at once, so turns are numbered in the order in which they are stored.
-        let (mut turn, mut _conversation_lock) = (None, None);
+        let (mut link, mut _conversation_lock) = (None, None);
         if let Some(conversation) = charge.as_ref().and_then(|it| it.conversation.as_deref()) {
             _conversation_lock = Some(self.store.lock_conversation(conversation).await);
             let turns = self.conversation_turns(conversation.to_owned(), RETRIED_TURNS_MAX).await?;
@@ -218,22 +226,14 @@ impl EnvelopeService {
                 .iter()
                 .position(|(_, summary)| summary.id == draft.id)
                 .map_or(0, |index| index + 1);
-            let link =
-                ConversationChainLink::for_next_turn(conversation, turns.get(previous_index));
-            (turn, draft.payload["conversation"]) = (Some(link.turn), json!(link));
+            link =
+                Some(ConversationChainLink::for_next_turn(conversation, turns.get(previous_index)));
         }
-        let key = match self.key.load_full() {
-            Some(key) => *key,
-            None => {
-                let active = self.identity.active(deadline).await;
-                active.map_err(unavailable_error)?.public_key
-            }
+        let (sealed, entry) = match &mut link {
+            Some(link) => Box::pin(self.seal_turn(draft, link, deadline)).await?,
+            None => self.seal(draft, deadline).await?,
         };
-        let is_large =
-            estimate_json_size_bytes(&draft.payload, LARGE_ENVELOPE_BYTES) >= LARGE_ENVELOPE_BYTES;
-        let unsigned =
-            spawn_blocking_if_large(is_large, move || draft.into_unsigned_envelope(&key)).await?;
-        let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
+        let turn = link.map(|it| it.turn);
         let (summary, id) = (sealed.summary, sealed.summary.id);
         let attribution = charge.as_ref().map(|charge| charge.to_answer_metadata(turn));
         let append_result =
@@ -255,6 +255,49 @@ impl EnvelopeService {
                 })
             }
         }
+    }
+
+    /// Seals an answer as the turn `link` of its conversation, or on a replica as the later one that the database assigns.
+    async fn seal_turn(
+        &self,
+        mut draft: EnvelopeDraft,
+        link: &mut ConversationChainLink,
+        deadline: Deadline,
+    ) -> Result<(SealedEnvelope, Hash), SealError> {
+        draft.payload["conversation"] = json!(link);
+        for database in self.database.iter().cycle().take(TURN_ATTEMPTS_MAX) {
+            let sealed = self.seal(draft.clone(), deadline).await?;
+            match database.claim_turn(link, &sealed.0.summary).await {
+                Ok(due) if due != *link => *link = due,
+                Ok(_) => return Ok(sealed),
+                // An answer must not fail in an outage. If the chain forks, its export says so.
+                Err(error) => {
+                    warn!(%error, "failed to claim the turn; the conversation's chain may fork");
+                    return Ok(sealed);
+                }
+            }
+            draft.payload["conversation"] = json!(link);
+        }
+        self.seal(draft, deadline).await
+    }
+
+    async fn seal(
+        &self,
+        draft: EnvelopeDraft,
+        deadline: Deadline,
+    ) -> Result<(SealedEnvelope, Hash), SealError> {
+        let key = match self.key.load_full() {
+            Some(key) => *key,
+            None => {
+                let active = self.identity.active(deadline).await;
+                active.map_err(unavailable_error)?.public_key
+            }
+        };
+        let is_large =
+            estimate_json_size_bytes(&draft.payload, LARGE_ENVELOPE_BYTES) >= LARGE_ENVELOPE_BYTES;
+        let unsigned =
+            spawn_blocking_if_large(is_large, move || draft.into_unsigned_envelope(&key)).await?;
+        self.sign(unsigned, key, deadline).await
     }
 
     /// Signs an envelope and returns it with its transparency log entry.

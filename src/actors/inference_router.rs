@@ -623,6 +623,7 @@ impl RouterService {
             model: request.model.as_deref(),
             input_max: estimate::prompt_tokens_upper_bound(request).saturating_mul(choice_count),
             output_max: request.max_tokens.saturating_mul(choice_count),
+            is_overdue: false,
         };
         let hold = self.accounts.reserve_token_budget(client, upper_bound).await?;
         // Like any request, this one may exceed the budget by one prompt, but not by one per choice.

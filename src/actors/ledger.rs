@@ -4,28 +4,30 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bizra_domain::chain::Validator;
 use bizra_domain::ledger::{
-    Account, ApiKeyManagementError, INVITATION_PREFIX, KEY_PREFIX, KeyChange, KeyName, LedgerEntry,
-    MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT, UsageCounters, UsageReceipt, format_day,
-    member_account_name, parent_account, utc_days_since_epoch,
+    Account, AccountLookup, ApiKeyManagementError, INVITATION_PREFIX, KEY_PREFIX, KeyChange,
+    KeyName, LedgerEntry, MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT, UsageCounters,
+    UsageReceipt, format_day, member_account_name, parent_account, utc_days_since_epoch,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_p2p::membership::{MembershipSnapshot, MembershipWatchSender};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::digest::domain_separated_digest;
-use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use bizra_store::{KeyValueWriteBatch, Store, StoreError};
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::{Addr, Deadline};
 use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::ledger::{
-    CreatedApiKey, DailyUsage, KeyUsageReport, LedgerMsg, MemberBalance, UsageLedgerError,
-    UsageReport, UsageReportRow,
+    ApiKeyList, CreatedApiKey, DailyUsage, KeyUsageReport, LedgerMsg, MemberBalance,
+    UsageLedgerError, UsageReport, UsageReportRow,
 };
 
 /// Actor name in the supervision tree.
@@ -33,6 +35,9 @@ pub const NAME: &str = "ledger";
 
 /// Maximum attempts at a change that other replicas' changes of the same account keep overtaking.
 const CHANGE_ATTEMPTS_MAX: usize = 16;
+
+/// Longest wait for the write that marks a revocation as unconfirmed, which stays queued afterwards.
+const MARK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Entries of the usage ledger, read a part at a time.
 type LedgerBatches<'b> = &'b mut dyn Iterator<Item = Result<Vec<LedgerEntry>, StoreError>>;
@@ -54,8 +59,8 @@ pub struct LedgerActor {
 
 impl Actor for LedgerActor {
     type Msg = LedgerMsg;
-    /// Empty, because the API keys live in the shared [`ClientAccounts`], which is reloaded from the database each time
-    /// the actor starts.
+    /// Empty, because the API keys live in the shared [`ClientAccounts`], whose accounts are read again each time the
+    /// actor starts.
     type State = ();
 
     async fn start(&self) -> Result<(), ActorError> {
@@ -64,9 +69,22 @@ impl Actor for LedgerActor {
             return Ok(());
         }
         let _write_guard = self.write_lock.lock().await;
-        let stored =
-            self.store.run_blocking(|store| store.load_api_key_registry(clock::now_ms())).await?;
-        self.accounts.lock_key_registry().replace_accounts(stored);
+        let loaded = Vec::from_iter(self.accounts.lock_key_registry().accounts().cloned());
+        let read = move |store: &Store| {
+            let (revoked, mut changes) = (store.revoked_keys()?, Vec::new());
+            for account in loaded {
+                let mut stored = store.find_account(&AccountLookup::Name(account.name.clone()))?;
+                stored
+                    .iter_mut()
+                    .for_each(|it| it.keys.retain(|key| !revoked.contains(&key.digest)));
+                changes
+                    .extend((stored.as_ref() != Some(&account)).then_some((account.name, stored)));
+            }
+            Ok(changes)
+        };
+        for (name, stored) in self.store.run_blocking(read).await? {
+            self.accounts.apply(&name, stored);
+        }
         Ok(())
     }
 
@@ -91,9 +109,8 @@ impl Actor for LedgerActor {
             LedgerMsg::RemoveAccount { name, reply } => context.spawn_uncancellable(async move {
                 reply.send(ledger.remove_account(&name, deadline).await)
             }),
-            LedgerMsg::Keys { reply } => context.spawn_blocking(reply, move || {
-                let all: Vec<_> = ledger.accounts.lock_key_registry().accounts().cloned().collect();
-                all.iter().map(|account| ledger.accounts.account_status(account)).collect()
+            LedgerMsg::Keys { first, limit, reply } => context.spawn_blocking(reply, move || {
+                ledger.list_accounts(&first, limit).map_err(ledger_unavailable_error)
             }),
             LedgerMsg::Pay { charge, reply } => context.spawn_uncancellable(async move {
                 let result = ledger.store.record_usage(charge.debit.clone()).await;
@@ -127,12 +144,41 @@ impl Actor for LedgerActor {
 }
 
 impl LedgerActor {
-    /// Loads the changes that other replicas have made to the accounts, if there are replicas.
-    async fn refresh_accounts(&self, deadline: Deadline) -> Result<(), ClusterError> {
+    /// Loads the account `name`, with the changes that other replicas have made.
+    async fn refresh_account(
+        &self,
+        name: &str,
+        deadline: Deadline,
+    ) -> Result<(), UsageLedgerError> {
         if let Some(cluster) = &self.cluster {
-            cluster.sync(deadline).await??;
+            cluster.sync(deadline).await.map_err(ClusterError::from)??;
         }
-        Ok(())
+        self.load_account(name).await
+    }
+
+    async fn load_account(&self, name: &str) -> Result<(), UsageLedgerError> {
+        let lookup = AccountLookup::Name(name.to_owned());
+        self.accounts.load_from_store(&lookup).await.map(drop).map_err(ledger_unavailable_error)
+    }
+
+    /// Lists up to `limit` accounts from the name `first`. Blocks on disk I/O.
+    fn list_accounts(&self, first: &str, limit: usize) -> Result<ApiKeyList, StoreError> {
+        let is_partial = self.accounts.lock_key_registry().is_partial();
+        let mut page = if is_partial {
+            let stored = self.store.list_accounts(first, limit + 1)?;
+            let last = stored.get(limit).map(|it| it.name.clone());
+            self.accounts.lock_key_registry().update_page(first, last.as_deref(), stored)
+        } else {
+            // The store may be unreadable, and the owner may be looking for a key to revoke.
+            let registry = self.accounts.lock_key_registry();
+            registry.accounts().filter(|it| *it.name >= *first).cloned().collect()
+        };
+        page.sort_by(|a, b| a.name.cmp(&b.name));
+        let next = page.get(limit).map(|it| it.name.clone());
+        Ok(ApiKeyList {
+            keys: page.iter().take(limit).map(|it| self.accounts.account_status(it)).collect(),
+            next,
+        })
     }
 
     async fn change_key(
@@ -149,7 +195,7 @@ impl LedgerActor {
         let digest = domain_separated_digest(secret.as_bytes());
         let _write_guard = self.write_lock.lock().await;
         for _ in 0..CHANGE_ATTEMPTS_MAX {
-            self.refresh_accounts(deadline).await?;
+            self.refresh_account(&name.account, deadline).await?;
             let (before, after, admitted_guests) = {
                 let registry = self.accounts.lock_key_registry();
                 let after = registry.plan_change(caller, name, change, digest, clock::now_ms())?;
@@ -178,8 +224,9 @@ impl LedgerActor {
         error: ClusterError,
     ) -> Result<CreatedApiKey, UsageLedgerError> {
         let _write_guard = self.write_lock.lock().await;
+        self.load_account(&name.account).await?;
         let (digests, account) = {
-            let registry = self.accounts.lock_key_registry();
+            let mut registry = self.accounts.lock_key_registry();
             // Another replica may know the key. Removing a member's limits only allows more, and can wait.
             let before = registry
                 .account(&name.account)
@@ -193,13 +240,24 @@ impl LedgerActor {
                     other => other.into(),
                 })?;
             // Only the database assigns versions.
-            (before.revoked_digests(Some(&after)), Account { version: before.version, ..after })
+            let account = Account { keys: after.keys, ..before.clone() };
+            let digests = before.revoked_digests(Some(&account));
+            // Under the same lock, so that a sync cannot come in between.
+            registry.record_unconfirmed_revocation(account.name.clone(), digests.clone());
+            registry.apply(&account.name, Some(account.clone()));
+            (digests, account)
         };
+        self.accounts.notify_revocation();
+        self.accounts.cluster_sync_notifier().notify_one();
+        let mut batch = KeyValueWriteBatch::default();
+        batch.set_unconfirmed_revocation(&account.name, true);
+        // Without this mark the revocation still holds, but a key that has replaced the revoked one would go unnoticed.
+        if self.store.current_write_error().is_none() {
+            let _ = timeout(MARK_TIMEOUT, self.store.write_rows(batch)).await;
+        }
         let written = self.store.persist_api_key_revocation(digests, &account).await;
         written.map_err(ledger_unavailable_error)?;
         let key = self.accounts.account_status(&account);
-        self.accounts.insert_account(account);
-        self.accounts.request_full_sync();
         Ok(CreatedApiKey { secret: None, key, is_first_account: false })
     }
 
@@ -224,22 +282,22 @@ impl LedgerActor {
             None => self.store.write_account(account).await,
         };
         written.map_err(ledger_unavailable_error)?;
-        self.accounts.insert_account(account.clone());
+        self.accounts.apply(&account.name, Some(account.clone()));
         Ok(())
     }
 
     async fn remove_account(&self, name: &str, deadline: Deadline) -> Result<(), UsageLedgerError> {
         let _write_guard = self.write_lock.lock().await;
-        self.refresh_accounts(deadline).await?;
+        self.refresh_account(name, deadline).await?;
         let account = self.accounts.lock_key_registry().account(name)?.clone();
         if let Some(cluster) = &self.cluster {
             let outcome = cluster.put_key(deadline, Box::new(account), true).await;
             return Ok(outcome.map_err(ClusterError::from).flatten()??);
         }
         let mut batch = KeyValueWriteBatch::default();
-        batch.remove(KeyValueTable::Keys, name);
+        batch.put_account(name, None);
         self.store.write_rows(batch).await.map_err(ledger_unavailable_error)?;
-        self.accounts.remove_account(&account);
+        self.accounts.apply(name, None);
         Ok(())
     }
 
@@ -290,6 +348,11 @@ impl LedgerActor {
         for entries in batches {
             for LedgerEntry { day, account, machine, model, usage } in entries? {
                 total += usage;
+                // Its budget in money is listed below. If it cannot be loaded, that has been logged.
+                let name = parent_account(&account).unwrap_or(&account).strip_prefix("key:");
+                if let Some(name) = name.filter(|_| usage.cost_nanousd > 0) {
+                    let _ = self.accounts.load_blocking(&AccountLookup::Name(name.to_owned()));
+                }
                 // A released reservation leaves an empty entry.
                 if account != SUPPLY_ACCOUNT && usage != UsageCounters::default() {
                     *sums.entry((account, machine, model)).or_default() += usage;

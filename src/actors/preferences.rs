@@ -4,11 +4,13 @@
 
 use std::sync::Arc;
 
+use bizra_cluster::items::ItemKind;
+use bizra_cluster::{Database, DatabaseError};
 use bizra_domain::preference::render::render_preferences_prompt;
 use bizra_domain::preference::{
-    PAGE_MAX, PreferenceLimits, PreferenceObservationResult, PreferenceProfile,
-    PreferenceProfileChange, PreferenceSubjectId, PreferencesToDelete, RenderedPreferences,
-    ValidatedPreference,
+    PAGE_MAX, PreferenceLimitError, PreferenceLimits, PreferenceObservationResult,
+    PreferenceProfile, PreferenceProfileChange, PreferenceSubjectId, PreferencesToDelete,
+    RenderedPreferences, ValidatedPreference,
 };
 use bizra_os::clock;
 use bizra_store::{Store, StoreError};
@@ -25,6 +27,8 @@ pub const NAME: &str = "preferences";
 pub struct PreferencesActor {
     /// Database that holds the preferences; kept across actor restarts.
     pub store: Arc<Store>,
+    /// The replicas' database, which then holds them instead.
+    pub database: Option<Database>,
     /// Limits on the number of users with stored preferences, and on each user's free-text notes.
     pub limits: PreferenceLimits,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
@@ -38,6 +42,7 @@ impl PreferencesActor {
     pub fn from_config(
         config: &bizra_config::PreferencesConfig,
         store: &Arc<Store>,
+        database: Option<Database>,
         metrics: &Metrics,
     ) -> Self {
         let limits = PreferenceLimits {
@@ -45,7 +50,7 @@ impl PreferencesActor {
             custom_preferences_max: config.custom_max,
         };
         let (store, meter) = (Arc::clone(store), metrics.preference_meter());
-        Self { store, limits, now_ms: clock::now_ms, meter }
+        Self { store, database, limits, now_ms: clock::now_ms, meter }
     }
 }
 
@@ -85,32 +90,62 @@ impl Actor for PreferencesActor {
                     reply.send(actor.delete_preferences(subject, selection).await);
                 })
             }
-            PreferencesMsg::Find { subject, reply } => context.spawn(async move {
-                reply.send(actor.load_profile(subject).await);
-            }),
-            PreferencesMsg::List { mut page, reply } => context.spawn(async move {
+            PreferencesMsg::Find { subject, reply } => {
+                context.spawn_reply(reply, async move { actor.load_profile(subject).await })
+            }
+            PreferencesMsg::List { mut page, reply } => context.spawn_reply(reply, async move {
                 page.limit = page.limit.min(PAGE_MAX);
+                if let Some(database) = &actor.database {
+                    return Ok(database.list_preferences(&page).await?);
+                }
                 let subjects =
                     actor.store.run_blocking(move |store| store.preference_subjects(&page));
-                reply.send(subjects.await.map_err(map_store_error));
+                subjects.await.map_err(map_store_error)
             }),
-            PreferencesMsg::Render { subject, reply } => context.spawn(async move {
-                reply.send(actor.render_for_system_prompt(subject).await);
-            }),
+            PreferencesMsg::Render { subject, reply } => context
+                .spawn_reply(reply, async move { actor.render_for_system_prompt(subject).await }),
         }
         Ok(())
     }
 }
 
 impl PreferencesActor {
+    /// Sets `choice` if it `is_explicit`, and otherwise records that it was observed.
+    async fn write_choice(
+        &self,
+        subject: PreferenceSubjectId,
+        choice: ValidatedPreference,
+        is_explicit: bool,
+    ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, PreferencesError> {
+        let (at_ms, limits) = ((self.now_ms)(), self.limits);
+        let Some(database) = &self.database else {
+            let result = match is_explicit {
+                true => self.store.set_preference(subject, choice, at_ms, limits).await,
+                false => self.store.observe_preference(subject, choice, at_ms, limits).await,
+            };
+            return result.map_err(map_store_error);
+        };
+        if database.read_preferences(&subject).await?.is_empty()
+            && database.count_items(ItemKind::Preferences).await? >= limits.subjects_max
+        {
+            return Ok(Err(PreferenceLimitError::Subjects { max: limits.subjects_max }));
+        }
+        let update = if is_explicit {
+            PreferenceProfile::set_active_choice
+        } else {
+            PreferenceProfile::observe_choice
+        };
+        let update =
+            |profile: &mut _| update(profile, &choice, at_ms, limits.custom_preferences_max);
+        Ok(database.update_preferences(&subject, None, update).await?)
+    }
+
     async fn record_observed_preference(
         &self,
         subject: PreferenceSubjectId,
         preference: ValidatedPreference,
     ) -> Result<PreferenceObservationResult, PreferencesError> {
-        let at_ms = (self.now_ms)();
-        let result = self.store.observe_preference(subject, preference, at_ms, self.limits).await;
-        let observation = match result.map_err(map_store_error)? {
+        let observation = match self.write_choice(subject, preference, false).await? {
             Ok(observation) => observation,
             Err(limit_error) => {
                 self.meter.record_observation("full");
@@ -130,9 +165,7 @@ impl PreferencesActor {
         subject: PreferenceSubjectId,
         preference: ValidatedPreference,
     ) -> Result<(), PreferencesError> {
-        let result =
-            self.store.set_preference(subject, preference, (self.now_ms)(), self.limits).await;
-        result.map_err(map_store_error)??;
+        self.write_choice(subject, preference, true).await??;
         self.update_user_count_gauge().await;
         Ok(())
     }
@@ -142,8 +175,16 @@ impl PreferencesActor {
         subject: PreferenceSubjectId,
         selection: PreferencesToDelete,
     ) -> Result<usize, PreferencesError> {
-        let count =
-            self.store.forget_preferences(subject, selection).await.map_err(map_store_error)?;
+        let count = match &self.database {
+            Some(database) => {
+                let remove =
+                    |it: &mut PreferenceProfile| Ok::<_, PreferencesError>(it.remove(&selection));
+                database.update_preferences(&subject, None, remove).await??
+            }
+            None => {
+                self.store.forget_preferences(subject, selection).await.map_err(map_store_error)?
+            }
+        };
         self.meter.record_deleted_values(count);
         self.update_user_count_gauge().await;
         Ok(count)
@@ -153,6 +194,9 @@ impl PreferencesActor {
         &self,
         subject: PreferenceSubjectId,
     ) -> Result<PreferenceProfile, PreferencesError> {
+        if let Some(database) = &self.database {
+            return Ok(database.read_preferences(&subject).await?);
+        }
         self.store
             .run_blocking(move |store| store.read_preference_profile(&subject))
             .await
@@ -170,9 +214,17 @@ impl PreferencesActor {
 
     /// Refreshes the gauge of users with stored preferences, after one may have been added or removed.
     async fn update_user_count_gauge(&self) {
-        if let Ok(subjects) = self.store.run_blocking(Store::preference_subject_count).await {
-            self.meter.set_user_count(subjects);
-        }
+        let subjects = match &self.database {
+            Some(database) => database.count_items(ItemKind::Preferences).await.ok(),
+            None => self.store.run_blocking(Store::preference_subject_count).await.ok(),
+        };
+        subjects.into_iter().for_each(|it| self.meter.set_user_count(it));
+    }
+}
+
+impl From<DatabaseError> for PreferencesError {
+    fn from(error: DatabaseError) -> Self {
+        Self::Unavailable(format!("PostgreSQL: {error}"))
     }
 }
 

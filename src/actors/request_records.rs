@@ -22,7 +22,7 @@ use tracing::warn;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::messages::request_records::{
-    RecordScope, RequestRecordsMsg, RequestTracker, StoredRecord,
+    EndedRequest, RecordScope, RequestRecordsMsg, RequestTracker, StoredRecord,
 };
 
 /// Actor name in the supervision tree.
@@ -30,6 +30,9 @@ pub const NAME: &str = "requests";
 
 /// Interval between writes. A transaction for each record would cost as much as its request; `kill -9` loses at most this.
 const WRITE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time after which a replica stores a record that has not been uploaded, in milliseconds.
+const UPLOAD_DELAY_MS_MAX: u64 = 2000;
 
 /// Number of intervals after which an idle node removes expired records: an hour.
 const IDLE_INTERVALS_MAX: u32 = 1800;
@@ -43,6 +46,8 @@ pub struct RequestRecordsActor {
     pub tracker: RequestTracker,
     /// Retention limits.
     pub config: RequestsConfig,
+    /// Whether the cluster actor uploads the records, so that only those that it cannot are stored here.
+    pub is_replica: bool,
 }
 
 /// State of the actor.
@@ -59,14 +64,22 @@ fn key_prefix(sequence: u64) -> String {
 
 impl RequestRecordsActor {
     /// Stores the ended requests and their conversations, and applies the retention limits. On failure they stay with the tracker.
-    async fn store_ended_requests(&self) -> Result<(), StoreError> {
+    async fn store_ended_requests(&self, is_stopping: bool) -> Result<(), StoreError> {
+        let delay_ms = if self.is_replica && !is_stopping { UPLOAD_DELAY_MS_MAX } else { 0 };
+        let is_due = |it: &&Arc<EndedRequest>| {
+            delay_ms == 0 || it.sequence / 1000 + delay_ms < clock::now_unsigned_ms()
+        };
         let expired_ms =
             clock::now_unsigned_ms().saturating_sub(self.config.retention_days * 86_400_000);
         let (ended, dropped, conversations) = {
             let mut requests = self.tracker.lock();
             requests.conversations.remove_where(|_, it| it.updated_ms < expired_ms.cast_signed());
             let conversations = requests.conversations.changes();
-            (requests.unstored.clone(), std::mem::take(&mut requests.dropped), conversations)
+            (
+                Vec::from_iter(requests.unstored.iter().take_while(is_due).cloned()),
+                std::mem::take(&mut requests.dropped),
+                conversations,
+            )
         };
         if dropped > 0 {
             warn!(
@@ -88,9 +101,14 @@ impl RequestRecordsActor {
         }
         self.store.write_rows(batch).await?;
         self.tracker.lock().conversations.mark_stored();
-        let last = ended.back().map_or(0, |it| it.sequence);
+        let last = ended.last().map_or(0, |it| it.sequence);
         self.tracker.lock().unstored.retain(|it| it.sequence > last);
         Ok(())
+    }
+
+    fn has_changes(&self) -> bool {
+        let requests = self.tracker.lock();
+        !requests.unstored.is_empty() || requests.conversations.has_changes()
     }
 
     async fn write_periodically(self, writing: Arc<Mutex<()>>) {
@@ -98,12 +116,11 @@ impl RequestRecordsActor {
         loop {
             tokio::time::sleep(WRITE_INTERVAL).await;
             idle_intervals += 1;
-            let is_due =
-                idle_intervals > IDLE_INTERVALS_MAX || !self.tracker.lock().unstored.is_empty();
+            let is_due = idle_intervals > IDLE_INTERVALS_MAX || self.has_changes();
             // The store reports its own failure, and the records stay listed meanwhile.
             if is_due && self.store.current_write_error().is_none() {
                 let _guard = writing.lock().await;
-                let _ = self.store_ended_requests().await;
+                let _ = self.store_ended_requests(false).await;
                 idle_intervals = 0;
             }
         }
@@ -116,9 +133,8 @@ impl RequestRecordsActor {
         id: &str,
         change: ConversationChange,
     ) -> Result<ConversationSummary, ChangeError> {
-        let caller = if let RecordScope::Account(id) = scope { Some(&**id) } else { None };
         let mut requests = self.tracker.lock();
-        let summary = requests.conversations.change(id, caller, change)?;
+        let summary = requests.conversations.change(id, scope.account(), change)?;
         for running in requests.running.values().filter(|_| summary.is_stopped) {
             if running.with_record(|it| it.conversation.as_ref() == Some(&summary.id)) {
                 running.cancel("this conversation was stopped");
@@ -249,7 +265,7 @@ impl Actor for RequestRecordsActor {
                         return reply.send(Ok(changed));
                     }
                     let _guard = writing.lock().await;
-                    let stored = actor.store_ended_requests().await;
+                    let stored = actor.store_ended_requests(false).await;
                     reply.send(stored.map(|()| changed).map_err(|error| error.to_string()));
                 });
             }
@@ -267,7 +283,7 @@ impl Actor for RequestRecordsActor {
                     let mut batch = KeyValueWriteBatch::default();
                     batch.remove_containing(KeyValueTable::Requests, format!("/{account}#"));
                     let erased = actor.store.write_rows(batch).await;
-                    let erased = erased.and(actor.store_ended_requests().await);
+                    let erased = erased.and(actor.store_ended_requests(false).await);
                     reply.send(erased.map_err(|error| error.to_string()));
                 });
             }
@@ -285,8 +301,8 @@ impl Actor for RequestRecordsActor {
     async fn stop(&self, state: &mut RequestRecordsState, is_supervisor_requested: bool) {
         state.writer.abort();
         if is_supervisor_requested
-            && !self.tracker.lock().unstored.is_empty()
-            && let Err(error) = self.store_ended_requests().await
+            && self.has_changes()
+            && let Err(error) = self.store_ended_requests(true).await
         {
             warn!(actor = NAME, %error, "failed to store the records of the last requests");
         }

@@ -1,6 +1,8 @@
 //! Actor that redacts requests with each account's secrets, and stores their fingerprints. The rules are in
 //! `bizra_domain::secrets`. Every change is stored before its reply, so a restart loses only caches.
 
+mod shared;
+
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::Read;
@@ -10,11 +12,14 @@ use std::time::UNIX_EPOCH;
 use bizra_api::secrets::{
     ForgetSecretsRequest, RegisterSecretsRequest, SecretList, SecretSourceStatus,
 };
+use bizra_cluster::Database;
 use bizra_config::RedactionMode;
-use bizra_domain::secrets::{AccountSecrets, FILE_BYTES_MAX, SecretRow, SecretSource, SourceName};
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::secrets::{
+    AccountSecrets, FILE_BYTES_MAX, SecretRow, SecretSource, SourceName, row_prefix,
+};
 use bizra_gates::redaction::Redactor;
 use bizra_os::clock;
-use bizra_proof::bytes::to_hex;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
 use serde::de::IgnoredAny;
 use tokio::sync::Mutex;
@@ -47,12 +52,20 @@ pub struct SecretsActor {
     pub store: Arc<Store>,
     /// The settings in effect.
     pub setup: Reloadable<RedactionSetup>,
-    /// Whether the node is a replica. Replicas do not share fingerprints.
-    pub is_replica: bool,
+    /// The replicas' database, which then holds them instead.
+    pub database: Option<Database>,
 }
 
 /// An account's secrets; `None` until they are read from the store. Its requests take turns.
-type AccountSlot = Arc<Mutex<Option<AccountSecrets>>>;
+type AccountSlot = Arc<Mutex<Option<LoadedSecrets>>>;
+
+/// An account's secrets in memory.
+#[derive(Debug)]
+pub struct LoadedSecrets {
+    secrets: AccountSecrets,
+    /// On a replica, how they relate to the database.
+    copy: Option<shared::CopyState>,
+}
 
 impl Actor for SecretsActor {
     type Msg = SecretsMsg;
@@ -75,9 +88,9 @@ impl Actor for SecretsActor {
         let mut open = |owner: SecretsOwner| self.open_account(accounts, owner);
         match message {
             SecretsMsg::Redact { owner, destination, request, reply } => {
-                let work = open(owner).update(move |secrets| {
+                let work = open(owner).update_for_request(request, move |secrets, request| {
                     reread_changed_files(secrets);
-                    let mut request = Box::new(Arc::unwrap_or_clone(request));
+                    let mut request = Box::new(request);
                     let redaction = secrets.redact(&mut request, &destination, clock::now_ms())?;
                     for SourceName { name, .. } in &redaction.newly_exposed {
                         warn!(
@@ -92,23 +105,23 @@ impl Actor for SecretsActor {
                 context.spawn_reply(reply, work);
             }
             SecretsMsg::Observe { owner, request, reply } => {
-                let work = open(owner).update(move |secrets| {
-                    secrets.observe(&mut Arc::unwrap_or_clone(request), clock::now_ms());
+                let work = open(owner).update_for_request(request, move |secrets, mut request| {
+                    secrets.observe(&mut request, clock::now_ms());
                     Ok(())
                 });
                 context.spawn_reply(reply, work);
             }
             SecretsMsg::RecordUnsent { owner, sequence, reply } => {
-                let work = open(owner).update(move |secrets| {
+                let work = open(owner).update(Outage::GoOn, move |secrets| {
                     secrets.forget_sent(sequence);
                     Ok(())
                 });
                 context.spawn_reply(reply, work);
             }
             SecretsMsg::RememberRestored { owner, restored, reply } => {
-                let work = open(owner).update(move |secrets| {
-                    for RestoredText(text, ranges) in restored {
-                        secrets.remember_restored(&text, &ranges, clock::now_ms());
+                let work = open(owner).update(Outage::GoOn, move |secrets| {
+                    for RestoredText(text, ranges) in &restored {
+                        secrets.remember_restored(text, ranges, clock::now_ms());
                     }
                     Ok(())
                 });
@@ -116,19 +129,22 @@ impl Actor for SecretsActor {
             }
             SecretsMsg::Register { owner, request, reply } => {
                 let (may_read_files, warnings) = (owner.is_node_owner(), self.warnings());
-                let work = open(owner).update(move |secrets| {
+                let work = open(owner).update(Outage::Fail, move |secrets| {
                     let rejected = register(secrets, &request, may_read_files);
-                    Ok(SecretList { rejected, ..list(secrets, warnings) })
+                    Ok(SecretList { rejected, ..list(secrets, &warnings) })
                 });
                 context.spawn_reply(reply, work);
             }
             SecretsMsg::List { owner, reply } => {
-                let warnings = self.warnings();
-                let work = open(owner).update(move |secrets| {
-                    reread_changed_files(secrets);
-                    Ok(list(secrets, warnings))
+                let (warnings, account) = (self.warnings(), open(owner));
+                context.spawn_reply(reply, async move {
+                    let warnings = [warnings, account.import_warnings().await?].concat();
+                    let list = move |secrets: &mut _| {
+                        reread_changed_files(secrets);
+                        Ok(list(secrets, &warnings))
+                    };
+                    account.update(Outage::Fail, list).await
                 });
-                context.spawn_reply(reply, work);
             }
             SecretsMsg::Forget {
                 owner,
@@ -136,7 +152,7 @@ impl Actor for SecretsActor {
                 reply,
             } => {
                 let warnings = self.warnings();
-                let work = open(owner).update(move |secrets| {
+                let work = open(owner).update(Outage::Fail, move |secrets| {
                     let is_registered = |name: &String| {
                         !name.is_empty() && secrets.sources().any(|it| it.id.name == *name)
                     };
@@ -146,9 +162,14 @@ impl Actor for SecretsActor {
                     secrets.remove(|it| {
                         if it.name.is_empty() { remembered } else { names.contains(&it.name) }
                     });
-                    Ok(list(secrets, warnings))
+                    Ok(list(secrets, &warnings))
                 });
                 context.spawn_reply(reply, work);
+            }
+            SecretsMsg::Refresh { reply } => {
+                let loaded =
+                    accounts.iter().map(|(owner, (slot, _))| self.account(owner.clone(), slot));
+                context.spawn_reply(reply, shared::refresh(loaded.collect()));
             }
             SecretsMsg::EraseAccount { account, reply } => {
                 // A storage id is the account's name, for a key with `#` and an id.
@@ -191,53 +212,81 @@ impl SecretsActor {
         let (slot, used_at) =
             accounts.entry(owner.clone()).or_insert_with(|| (Arc::default(), Instant::now()));
         *used_at = Instant::now();
+        self.account(owner, slot)
+    }
+
+    fn account(&self, owner: SecretsOwner, slot: &AccountSlot) -> Account {
         let redactor = Arc::clone(&self.setup.get().redactor);
-        Account { store: Arc::clone(&self.store), slot: Arc::clone(slot), redactor, owner }
+        Account {
+            store: Arc::clone(&self.store),
+            database: self.database.clone(),
+            slot: Arc::clone(slot),
+            redactor,
+            owner,
+        }
     }
 
     fn warnings(&self) -> Vec<String> {
-        let warnings = [
-            (
-                self.setup.get().mode == RedactionMode::Allow,
-                "nothing is redacted, because inference.redaction.mode is \"allow\"",
-            ),
-            (
-                self.is_replica,
-                "this node is a replica, and only requests to this replica are protected; register on each",
-            ),
-        ];
-        warnings.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()).collect()
+        let warning = "nothing is redacted, because inference.redaction.mode is \"allow\"";
+        Vec::from_iter((self.setup.get().mode == RedactionMode::Allow).then(|| warning.to_owned()))
     }
 }
 
 /// Access to one account's secrets.
 struct Account {
     store: Arc<Store>,
+    database: Option<Database>,
     slot: AccountSlot,
     redactor: Arc<Redactor>,
     owner: SecretsOwner,
 }
 
+/// Handling of an operation while the replica's database is unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outage {
+    /// Use the secrets in memory, if any.
+    GoOn,
+    Fail,
+}
+
 impl Account {
-    /// Runs `work` on a blocking thread, and stores what it has changed.
+    /// Like [`Self::update`], with a copy of `request` for `work`.
+    async fn update_for_request<T: Send + 'static>(
+        self,
+        request: Arc<InferenceRequest>,
+        work: impl Fn(&mut AccountSecrets, InferenceRequest) -> Result<T, SecretsError> + Send + 'static,
+    ) -> Result<T, SecretsError> {
+        self.update(Outage::GoOn, move |secrets| work(secrets, (*request).clone())).await
+    }
+
+    /// Runs `work` on a blocking thread, and stores what it has changed. A replica runs it again after a concurrent change.
     async fn update<T: Send + 'static>(
         self,
-        work: impl FnOnce(&mut AccountSecrets) -> Result<T, SecretsError> + Send + 'static,
+        outage: Outage,
+        work: impl Fn(&mut AccountSecrets) -> Result<T, SecretsError> + Send + 'static,
     ) -> Result<T, SecretsError> {
+        if let Some(database) = &self.database {
+            return Box::pin(self.update_shared(database, outage, work)).await;
+        }
         let slot = Arc::clone(&self.slot);
         let mut guard = Arc::clone(&slot).lock_owned().await;
         let task = run_blocking(move || {
-            let prefix =
-                format!("{}/{}/", self.owner.0, to_hex(&self.redactor.derive_key("rows", "")[..4]));
+            let prefix = row_prefix(&self.owner.0, &self.redactor);
             let mut batch = KeyValueWriteBatch::default();
             // Left empty by a panic, so that the next request reads the store again.
-            let mut secrets = match guard.take().filter(|it| it.has_key_of(&self.redactor)) {
+            let mut secrets = match guard
+                .take()
+                .map(|it| it.secrets)
+                .filter(|it| it.has_key_of(&self.redactor))
+            {
                 Some(secrets) => secrets,
                 None => self.load(&prefix, &mut batch)?,
             };
             secrets.set_redactor(&self.redactor);
             let output = work(&mut secrets);
-            for (key, row) in guard.insert(secrets).take_changed_rows() {
+            for (key, row) in
+                guard.insert(LoadedSecrets { secrets, copy: None }).secrets.take_changed_rows()
+            {
                 match row {
                     Some(row) => batch.put(KeyValueTable::Secrets, format!("{prefix}{key}"), &row),
                     None => batch.remove(KeyValueTable::Secrets, format!("{prefix}{key}")),
@@ -341,8 +390,8 @@ fn read_file(path: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn list(secrets: &AccountSecrets, warnings: Vec<String>) -> SecretList {
-    let mut list = SecretList { warnings, ..SecretList::default() };
+fn list(secrets: &AccountSecrets, warnings: &[String]) -> SecretList {
+    let mut list = SecretList { warnings: warnings.to_vec(), ..SecretList::default() };
     for source in secrets.sources() {
         let exposed_to = source.exposed_to.iter().cloned().collect();
         if source.id.name.is_empty() {

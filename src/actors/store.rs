@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bizra_api::conversations::SavedConversation;
+use bizra_cluster::Database;
 use bizra_os::clock;
 use bizra_store::{Store, WriterThread};
 use futures_util::future::OptionFuture;
@@ -22,6 +23,8 @@ pub const NAME: &str = "store";
 pub struct StoreActor {
     /// Open database. Readers use it directly and are unaffected when this actor restarts.
     pub store: Arc<Store>,
+    /// The replicas' database, which then has the conversations.
+    pub database: Option<Database>,
 }
 
 /// State of the store actor, recreated at each restart.
@@ -59,6 +62,8 @@ impl Actor for StoreActor {
     type Msg = StoreMsg;
     type State = StoreState;
     const IS_CRITICAL: bool = true;
+    /// Mailbox size: the default `http.requests_max`, since a replica's saves wait for its database.
+    const MAILBOX_CAPACITY: usize = 256;
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<StoreState, ActorError> {
@@ -74,7 +79,7 @@ impl Actor for StoreActor {
         context: ActorMessageContext,
         state: &mut StoreState,
     ) -> Result<(), ActorError> {
-        let store = Arc::clone(&self.store);
+        let (store, database) = (Arc::clone(&self.store), self.database.clone());
         match message {
             // `spawn_reply` keeps a slow read from triggering a restart of this critical actor.
             StoreMsg::ListConversations { owners, search, reply } => {
@@ -84,6 +89,10 @@ impl Actor for StoreActor {
                 let deadline = context.deadline();
                 context.spawn_reply(reply, async move {
                     let guards = OptionFuture::from(acquire_locks).await;
+                    if let Some(database) = database {
+                        store.check_conversations_enabled()?;
+                        return database.list_conversations(&owners, &search).await;
+                    }
                     // The blocking thread outlives this future, which is dropped when the caller disconnects.
                     let cancellation = CancellationToken::new();
                     let _cancel_on_drop = cancellation.clone().drop_guard();
@@ -97,27 +106,49 @@ impl Actor for StoreActor {
             }
             StoreMsg::AccountConversations { account, reply } => {
                 context.spawn_reply(reply, async move {
+                    if let Some(database) = database {
+                        return database.list_conversations(&[account], "").await;
+                    }
                     let list = move |store: &Store| store.account_conversations(&account);
                     Ok(store.run_blocking(list).await?)
                 })
             }
             StoreMsg::ReadConversation { owners, id, reply } => {
                 context.spawn_reply(reply, async move {
-                    let read = move |store: &Store| Ok(store.read_conversation(&owners, &id));
-                    let (revision, content) = store.run_blocking(read).await??;
+                    let (revision, content) = match database {
+                        Some(database) => database.read_conversation(&owners, &id).await?,
+                        None => {
+                            store
+                                .run_blocking(move |it| Ok(it.read_conversation(&owners, &id)))
+                                .await??
+                        }
+                    };
                     Ok(SavedConversation { revision, content })
                 })
             }
             StoreMsg::SaveConversation { owners, id, conversation, reply } => context
                 .spawn_uncancellable(async move {
                     let SavedConversation { revision, content } = &*conversation;
-                    let now_ms = clock::now_ms();
-                    reply
-                        .send(store.save_conversation(owners, id, *revision, content, now_ms).await)
+                    reply.send(match (database, store.check_conversations_enabled()) {
+                        (_, Err(error)) => Err(error),
+                        (Some(database), _) => {
+                            database
+                                .save_conversation(&owners, &id, *revision, content.clone())
+                                .await
+                        }
+                        (None, _) => {
+                            store
+                                .save_conversation(owners, id, *revision, content, clock::now_ms())
+                                .await
+                        }
+                    })
                 }),
             StoreMsg::DeleteConversation { owners, id, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(store.delete_conversation(owners, id).await)
+                    reply.send(match database {
+                        Some(database) => database.delete_conversation(&owners, &id).await,
+                        None => store.delete_conversation(owners, id).await,
+                    })
                 })
             }
         }

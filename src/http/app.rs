@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::inference::ModelInfo;
+use bizra_domain::ledger::AccountLookup;
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use hyper::HeaderMap;
@@ -130,11 +131,25 @@ impl AppState {
         &self.0.resumable_streams
     }
 
+    /// Like [`Self::identify_client`], after loading the account of the request's API key.
+    pub(super) async fn load_and_identify_client(
+        &self,
+        peer: Option<PeerAddr>,
+        headers: &HeaderMap,
+    ) -> Result<ClientIdentity, ApiError> {
+        let identified = self.identify_client(peer, headers);
+        let Some(secret) = identified.as_ref().err().and(extract_api_key(headers)) else {
+            return identified;
+        };
+        Box::pin(self.handles.accounts.load(&AccountLookup::of_secret(secret))).await?;
+        self.identify_client(peer, headers)
+    }
+
     /// Resolves a request's credentials to a client. In this order, it is the holder of an API key, the owner (identified
     /// by IP address), the key that its network is mapped to, or a [guest](ClientIdentity::Anonymous).
     ///
     /// # Errors
-    /// 401 if the caller is none of them, 429 after too many invalid tokens.
+    /// 401 if the caller is none of them, 429 after too many invalid tokens, 503 after a replica's grace period.
     pub(super) fn identify_client(
         &self,
         peer: Option<PeerAddr>,
@@ -148,7 +163,13 @@ impl AppState {
         // 32 random bytes cannot be guessed.
         let error = match self.auth.verify_owner_token(headers) {
             Err(error) if !self.auth.trusts_as_owner(location) => error,
-            _ => return Ok(peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |it| it.0.ip()).into()),
+            _ => {
+                // The token may have been rotated too. On the machine itself, the owner could read it anyway.
+                if location != CallerNetworkLocation::Loopback {
+                    self.handles.accounts.lock_key_registry().check_grace_period(clock::now_ms())?;
+                }
+                return Ok(peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |it| it.0.ip()).into());
+            }
         };
         // An invalid token is ignored where none is needed, because OpenAI clients always send a key.
         {

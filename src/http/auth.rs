@@ -11,7 +11,7 @@ use bizra_domain::inference::egress::CallerKey;
 use bizra_domain::ledger::KEY_PREFIX;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::bytes::to_hex;
-use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::digest::{Digest, domain_separated_digest, sha256_hex};
 use hyper::header::{AUTHORIZATION, HeaderName};
 use hyper::{HeaderMap, StatusCode};
 use subtle::ConstantTimeEq;
@@ -27,7 +27,7 @@ use crate::http::server::PeerAddr;
 const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// Prefix of the code in the owner's sign-in link, by which the web UI tells it from an invitation.
-const SIGN_IN_CODE_PREFIX: &str = "bizra-owner-";
+pub(super) const SIGN_IN_CODE_PREFIX: &str = "bizra-owner-";
 
 /// Time for which the owner's sign-in link is valid.
 pub(super) const SIGN_IN_LINK_VALID: Duration = Duration::from_secs(15 * 60);
@@ -136,6 +136,8 @@ impl fmt::Debug for BearerToken {
 pub struct TokenAuthPolicy {
     mode: AuthMode,
     token: Arc<ArcSwap<BearerToken>>,
+    /// SHA-256 of the other replicas' tokens, in hex. They are valid here too.
+    replica_hashes: Arc<ArcSwap<Vec<String>>>,
     /// Serializes token replacement, so that the token in memory is the last one written to disk.
     replace_lock: Arc<Mutex<()>>,
     sign_in_links: Arc<Mutex<VecDeque<PendingSignInLink>>>,
@@ -156,6 +158,7 @@ impl TokenAuthPolicy {
         Self {
             mode,
             token: Arc::new(ArcSwap::from_pointee(token)),
+            replica_hashes: Arc::default(),
             replace_lock: Arc::default(),
             sign_in_links: Arc::default(),
         }
@@ -176,7 +179,7 @@ impl TokenAuthPolicy {
     /// # Errors
     /// 500 if the random generator fails.
     pub(crate) fn issue_sign_in_code(&self) -> Result<String, ApiError> {
-        let code = format!("{SIGN_IN_CODE_PREFIX}{}", to_hex(&random_bytes::<24>()?));
+        let code = new_sign_in_code()?;
         let mut links = self.sign_in_links.lock().unwrap_or_else(PoisonError::into_inner);
         if links.len() == SIGN_IN_LINKS_MAX {
             links.pop_front();
@@ -207,7 +210,7 @@ impl TokenAuthPolicy {
             |error| Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
         // Anthropic clients send their key in `x-api-key`. The other header may then hold a provider's.
         match headers.get(X_API_KEY) {
-            Some(key) if self.token.load().matches(key.as_bytes()) => return Ok(()),
+            Some(key) if self.is_token(key.as_bytes()) => return Ok(()),
             Some(_) if !headers.contains_key(AUTHORIZATION) => {
                 return unauthorized("invalid token for this node");
             }
@@ -215,7 +218,7 @@ impl TokenAuthPolicy {
         }
         let mut values = headers.get_all(AUTHORIZATION).iter();
         match (values.next().map(|value| parse_bearer_token(value.as_bytes())), values.next()) {
-            (Some(Some(token)), None) if self.token.load().matches(token) => Ok(()),
+            (Some(Some(token)), None) if self.is_token(token) => Ok(()),
             (Some(Some(_)), None) => unauthorized("invalid token for this node"),
             (None, _) => unauthorized(
                 "missing API key or token. The node's owner creates a key with `bizra keys create NAME`, and `bizra token` prints the token",
@@ -240,10 +243,30 @@ impl TokenAuthPolicy {
         Ok(())
     }
 
-    /// Replaces the token with the one that all replicas of the cluster share.
-    pub(crate) fn set_cluster_token(&self, token: &str) {
-        self.token.store(Arc::new(BearerToken::new(token.to_owned().into())));
+    /// Replaces this replica's token, if one is given, and the hashes of the others.
+    pub(crate) fn set_cluster_tokens(&self, token: Option<&str>, hashes: Vec<String>) {
+        self.replica_hashes.store(Arc::new(hashes));
+        token
+            .iter()
+            .for_each(|it| self.token.store(Arc::new(BearerToken::new((*it).to_owned().into()))));
     }
+
+    /// Returns this node's own token.
+    pub(super) fn token(&self) -> Arc<BearerToken> {
+        self.token.load_full()
+    }
+
+    fn is_token(&self, text: &[u8]) -> bool {
+        let hashes = self.replica_hashes.load();
+        // The time of this comparison tells only about a hash.
+        self.token.load().matches(text)
+            || (!hashes.is_empty() && hashes.contains(&sha256_hex(text)))
+    }
+}
+
+/// Returns a random code for the owner's sign-in link.
+pub(super) fn new_sign_in_code() -> Result<String, ApiError> {
+    Ok(format!("{SIGN_IN_CODE_PREFIX}{}", to_hex(&random_bytes::<24>()?)))
 }
 
 /// Extracts the API key from `Authorization: Bearer` (OpenAI style) or `x-api-key` (Anthropic style).
@@ -262,7 +285,7 @@ impl TokenAuthPolicy {
     pub(super) fn caller_key(&self, headers: &HeaderMap) -> Option<CallerKey> {
         let bearer = headers.get(AUTHORIZATION).and_then(|it| parse_bearer_token(it.as_bytes()));
         let credentials = headers.get(X_API_KEY).map(AsRef::as_ref).into_iter().chain(bearer);
-        let mut others = credentials.filter(|it| !self.token.load().matches(it));
+        let mut others = credentials.filter(|it| !self.is_token(it));
         others.find_map(|it| CallerKey::new(std::str::from_utf8(it).ok()?))
     }
 }
@@ -362,7 +385,7 @@ mod tests {
         tokio::time::advance(SIGN_IN_LINK_VALID).await;
         assert!(auth.redeem_sign_in_code(&late).is_none());
         let outdated = issue();
-        auth.set_cluster_token("another");
+        auth.set_cluster_tokens(Some("another"), Vec::new());
         assert!(auth.redeem_sign_in_code(&outdated).is_none());
     }
 

@@ -104,7 +104,7 @@ pub(super) async fn with_inclusion_proof(
     responses(
         (status = 200, body = Vec<ProofBundle>),
         (status = 404, description = "Envelope not found, or not part of a conversation."),
-        (status = 409, description = "Several replicas answered the conversation (`CONVERSATION_SPLIT`)."),
+        (status = 409, description = "Replicas answered the same turn while they could not reach their database (`CONVERSATION_SPLIT`)."),
     ),
 )]
 pub(super) async fn export_conversation(
@@ -141,6 +141,16 @@ pub(super) async fn export_conversation(
             turns.push((bundle, find_inclusion_proof(&app, deadline, *id).await?));
         }
     }
+    let number = |(bundle, _): &(ProofBundle, _)| {
+        bundle.envelope["payload"]["conversation"]["turn"].as_u64()
+    };
+    turns.sort_by_key(number);
+    // One branch alone would wrongly verify as complete.
+    if turns.windows(2).any(|pair| number(&pair[0]) == number(&pair[1])) {
+        let error = "cannot prove that this conversation is complete, because replicas answered it without agreeing on the order \
+                     of its turns, as during an outage of their database; export the answers one by one";
+        return Err(ApiError::new(StatusCode::CONFLICT, "CONVERSATION_SPLIT", error));
+    }
     let local_keys = app.handles.identity.list(deadline).await?;
     // Verifies one signature per turn.
     let bundles = bizra_os::task::spawn_blocking(move || {
@@ -150,7 +160,7 @@ pub(super) async fn export_conversation(
     bundles.await.map(Json).map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// Lists the envelope ids of a conversation's answers, newest first. Returns at most [`TURNS_MAX`] + 1 ids, so that the
+/// Lists the envelope ids of a conversation's answers. Returns at most [`TURNS_MAX`] + 1 ids, so that the
 /// caller can detect a conversation that is too long.
 async fn list_conversation_envelope_ids(
     app: &AppState,
@@ -161,12 +171,6 @@ async fn list_conversation_envelope_ids(
         return Ok(app.handles.envelope.turns(deadline, conversation, TURNS_MAX + 1).await??);
     };
     let turns = cluster.turns(deadline, conversation, TURNS_MAX + 1).await??;
-    // Reject a split conversation: the turns of one replica alone would wrongly verify as complete.
-    if turns.windows(2).any(|pair| pair[0].0 != pair[1].0) {
-        let error = "cannot prove that this conversation is complete, because several replicas served it; export the answers one \
-                     by one, and enable session affinity in the load balancer";
-        return Err(ApiError::new(StatusCode::CONFLICT, "CONVERSATION_SPLIT", error));
-    }
     Ok(turns.into_iter().map(|(_, id)| id).collect())
 }
 

@@ -157,6 +157,9 @@ async fn delete_conversation(
     erase_prompt_cache(&app, deadline, cached).await?;
     for account in owners.iter().cloned() {
         app.resumable_streams().forget_conversation(&account, &id);
+        if let Some(cluster) = &app.handles.cluster {
+            cluster.delete_streams(deadline, account.clone(), None, Some(id.clone())).await??;
+        }
         let attachments = DocumentId::attachment_folder(account, &id);
         app.handles
             .pattern_memory

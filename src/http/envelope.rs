@@ -411,14 +411,13 @@ pub(super) async fn erase_envelopes(
             EnvelopesToErase::Ids(ids)
         }
         (None, Some(name), None) => {
-            let account = app
-                .handles
-                .accounts
-                .lock_key_registry()
-                .account(&name)
-                .map(Account::ledger_account);
-            unknown_key = account.is_err().then(|| name.clone());
-            EnvelopesToErase::Owner(account.unwrap_or_else(|_| ledger_account_name(&name)))
+            let account = app.handles.accounts.find(&name).await?;
+            unknown_key = account.is_none().then(|| name.clone());
+            EnvelopesToErase::Owner(
+                account
+                    .as_ref()
+                    .map_or_else(|| ledger_account_name(&name), Account::ledger_account),
+            )
         }
         (None, None, Some(true)) => EnvelopesToErase::All,
         _ => {
@@ -444,15 +443,22 @@ pub(super) async fn erase_envelopes(
         }
         erase_from_store(&app, deadline, erasure, !is_mistyped).await?
     };
-    if let Some(name) =
-        unknown_key.filter(|_| response.erased == 0 && response.pending_replicas.is_empty())
-    {
+    if let Some(name) = unknown_key.filter(|_| response.erased == 0) {
         let error = format!(
             "API key not found: {name:?}; no revoked key of that name has stored answers either"
         );
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error));
+        return Err(nothing_erased(error, &response));
     }
     Ok(Json(response))
+}
+
+/// Returns the error for an erasure by a name that is probably mistyped.
+pub(super) fn nothing_erased(mut error: String, response: &EraseEnvelopesResponse) -> ApiError {
+    if !response.pending_replicas.is_empty() {
+        error += ". These replicas erase what they have of that name when they return: ";
+        error += &response.pending_replicas.join(", ");
+    }
+    ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error)
 }
 
 /// Erases conversations from this node's prompt cache.
@@ -480,7 +486,7 @@ pub(super) async fn erase_from_store(
     if may_be_in_evidence {
         app.handles.gossip.forget_evidence(deadline).await??;
     }
-    if let Some(attachments) = DocumentSelection::attachments_of(&erasure, Vec::new()) {
+    if let Some(attachments) = DocumentSelection::attachments_of(&erasure) {
         app.handles.pattern_memory.forget_documents(deadline, attachments).await??;
     }
     let erased = app.handles.envelope.erase(deadline, erasure).await??;

@@ -157,8 +157,13 @@ impl HealthSnapshot {
             });
             (not_ready_reason, store_warning) = (store.write_error, store.degraded_reason);
         }
+        let grace =
+            app.handles.accounts.lock_key_registry().check_grace_period(bizra_os::clock::now_ms());
         let not_ready_reason = unhealthy_reason
             .or(not_ready_reason)
+            .or(grace
+                .err()
+                .map(|it| format!("{it}: {}", cluster_error.as_deref().unwrap_or("syncing"))))
             .or(inference.problem.clone().filter(|_| !is_inference_ready));
         let reason = not_ready_reason
             .clone()

@@ -20,6 +20,7 @@ use utoipa_axum::routes;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value};
 use crate::http::error::ApiError;
+use crate::http::pagination::validate_page_size;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 use crate::messages::ledger::UsageLedgerError;
@@ -65,13 +66,31 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
+/// Maximum number of accounts on a page.
+const PAGE_MAX: usize = 4096;
+
+/// Query parameters of the list of accounts.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ApiKeyListQuery {
+    /// Name to begin with, such as the `next` of the previous page.
+    #[param(nullable = false)]
+    from: Option<String>,
+    /// Maximum number of accounts. Default: 4,096.
+    #[param(nullable = false, minimum = 1, maximum = 4096)]
+    limit: Option<usize>,
+}
+
 /// Lists the accounts with their API keys, without the secrets.
-#[utoipa::path(get, path = "/api/v1/keys", responses((status = 200, body = ApiKeyList)))]
+#[utoipa::path(get, path = "/api/v1/keys", params(ApiKeyListQuery), responses((status = 200, body = ApiKeyList)))]
 async fn list_api_keys(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
+    query: Result<Query<ApiKeyListQuery>, QueryRejection>,
 ) -> Result<Json<ApiKeyList>, ApiError> {
-    Ok(Json(ApiKeyList { keys: app.handles.ledger.keys(deadline).await? }))
+    let ApiKeyListQuery { from, limit } = query?.0;
+    let limit = validate_page_size(limit.or(Some(PAGE_MAX)), PAGE_MAX)?;
+    Ok(Json(app.handles.ledger.keys(deadline, from.unwrap_or_default(), limit).await??))
 }
 
 /// Returns the limits, usage and keys of the caller's account.
@@ -103,16 +122,15 @@ pub(super) fn account_of_client(
 ///
 /// # Errors
 /// 403 unless `client` is the owner or may manage that account, 404 if it does not exist.
-pub(super) fn managed_account(
+pub(super) async fn managed_account(
     app: &AppState,
     client: ClientIdentity,
     name: &str,
 ) -> Result<Account, ApiError> {
-    let registry = app.handles.accounts.lock_key_registry();
-    if !registry.may_manage_account(client, name) {
+    if !app.handles.accounts.lock_key_registry().may_manage_account(client, name) {
         return Err(ApiKeyManagementError::Forbidden.into());
     }
-    Ok(registry.account(name)?.clone())
+    Ok(app.handles.accounts.find(name).await?.ok_or(ApiKeyManagementError::Unknown)?)
 }
 
 /// Returns the token usage of the caller's account, by key, model and day.
@@ -275,18 +293,25 @@ async fn reactivate_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
     responses((status = 200, body = ApiKeyStatus), (status = 404, description = "API key not found.")),
 )]
 async fn revoke_api_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
-    let (cluster, deadline, is_owner) =
-        (key.app.handles.cluster.clone(), key.deadline, key.caller.is_owner());
+    let (app, deadline, is_owner) = (key.app.clone(), key.deadline, key.caller.is_owner());
     let mut status = key.change(KeyChange::Revoke).await?.key;
-    if let Some(cluster) = cluster {
-        status.pending_replicas = match cluster.lagging_replicas(deadline).await {
-            // Only the owner may see host names.
-            Ok(Ok(names)) if is_owner || names.is_empty() => names,
-            Ok(Ok(_)) => vec!["some others".to_owned()],
-            _ => vec!["all others, since this one cannot reach PostgreSQL".to_owned()],
-        };
-    }
+    status.pending_replicas = pending_replicas(&app, deadline, is_owner).await;
     Ok(Json(status))
+}
+
+/// Waits for the replicas to confirm all revocations so far, and names those that have not.
+pub(super) async fn pending_replicas(
+    app: &AppState,
+    deadline: Deadline,
+    is_owner: bool,
+) -> Vec<String> {
+    let Some(cluster) = &app.handles.cluster else { return Vec::new() };
+    match cluster.lagging_replicas(deadline).await {
+        // Only the owner may see host names.
+        Ok(Ok(names)) if is_owner || names.is_empty() => names,
+        Ok(Ok(_)) => vec!["some others".to_owned()],
+        _ => vec!["all others, since this one cannot reach PostgreSQL".to_owned()],
+    }
 }
 
 /// Query parameters of the usage report.
@@ -376,7 +401,9 @@ impl From<ApiKeyDenial> for ApiError {
             ApiKeyDenial::ModelNotAllowed(_) | ApiKeyDenial::UnknownPrice(_) => {
                 Self::forbidden(code, text).with_details("$.model")
             }
-            ApiKeyDenial::LeaseUnavailable => Self::unavailable(code, text),
+            ApiKeyDenial::LeaseUnavailable
+            | ApiKeyDenial::GracePeriodOver
+            | ApiKeyDenial::Unreadable => Self::unavailable(code, text),
             ApiKeyDenial::BudgetReserved
             | ApiKeyDenial::LeasePending
             | ApiKeyDenial::LeaseStranded => {

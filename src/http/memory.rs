@@ -318,16 +318,25 @@ async fn change_share(
     JsonBody(ChangeShareRequest { action, folder, account }): JsonBody<ChangeShareRequest>,
 ) -> Result<Json<ShareResponse>, ApiError> {
     let own = memory_scope(&app, client)?.id;
-    let other = {
-        let registry = app.handles.accounts.lock_key_registry();
-        // A share would outlive the expiry and the limits of such a key.
-        if registry.key_for_client(client).is_some_and(|(_, key)| !key.may_manage_account()) {
-            return Err(UsageLedgerError::Key(ApiKeyManagementError::Forbidden).into());
-        }
-        let person = registry.account(&account).ok().filter(|it| it.limits.member.is_none());
-        person
-            .map(|it| it.storage_id())
-            .or_else(|| (account == OWNER_ACCOUNT).then(|| account.clone()))
+    // A share would outlive the expiry and the limits of such a key.
+    if app
+        .handles
+        .accounts
+        .lock_key_registry()
+        .key_for_client(client)
+        .is_some_and(|(_, key)| !key.may_manage_account())
+    {
+        return Err(UsageLedgerError::Key(ApiKeyManagementError::Forbidden).into());
+    }
+    let other = match account.as_str() {
+        OWNER_ACCOUNT => Some(account.clone()),
+        name => app
+            .handles
+            .accounts
+            .find(name)
+            .await?
+            .filter(|it| it.limits.member.is_none())
+            .map(|it| it.storage_id()),
     };
     let other = other.filter(|it| *it != own).ok_or_else(|| {
         let error = format!("no other account is named {account:?}");

@@ -6,7 +6,6 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use bizra_api::conversations::{ConversationContent, ConversationSummary};
@@ -35,12 +34,12 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::bundle::{bundle_from_log_entry, with_inclusion_proof};
-use crate::http::envelope::{erase_from_store, erase_prompt_cache, find_log_entry};
+use crate::http::envelope::{erase_from_store, erase_prompt_cache, find_log_entry, nothing_erased};
 use crate::http::envelope_search::{CURSOR_MAX, run_search};
 use crate::http::error::{ApiError, store_error};
 use crate::http::ledger::managed_account;
 use crate::http::preferences::load_preferences;
-use crate::http::request_records::PAGE_MAX;
+use crate::http::request_records::{PAGE_MAX, read_page};
 use crate::http::router::{
     AccessClass, CALLER, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group,
 };
@@ -114,7 +113,7 @@ async fn export_account(
     path: Result<Path<AccountPathParams>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let name = account_name(path)?;
-    let account = managed_account(&app, client, &name)?;
+    let account = managed_account(&app, client, &name).await?;
     let pending = vec![
         ExportStep::End,
         ExportStep::ListRequests { before: None },
@@ -280,8 +279,7 @@ impl Export {
             ExportStep::ListRequests { before } => {
                 let scope = RecordScope::Account(owner);
                 let page =
-                    handles.request_records.list(deadline, scope, Box::default(), before, PAGE_MAX);
-                let page = page.await?.map_err(store_error)?;
+                    read_page(app, deadline, scope, Box::default(), before, PAGE_MAX).await?;
                 self.pending
                     .extend(page.next.map(|it| ExportStep::ListRequests { before: Some(it) }));
                 self.pending.extend(
@@ -292,7 +290,7 @@ impl Export {
             ExportStep::Request(record) => Some(ExportRecord::Request(record)),
             ExportStep::End => {
                 // A removal during the export has made it skip data, so it must not look complete.
-                managed_account(app, self.client, &self.account.name)?;
+                managed_account(app, self.client, &self.account.name).await?;
                 Some(ExportRecord::End { records: self.records })
             }
         })
@@ -326,7 +324,7 @@ async fn remove_account(
         // Another replica may have just created the account, or a key for it.
         cluster.sync(deadline).await??;
     }
-    let account = handles.accounts.lock_key_registry().account(&name).ok().cloned();
+    let account = handles.accounts.find(&name).await?;
     let is_member = account.as_ref().is_some_and(|it| it.limits.member.is_some());
     // Revoking the limits of a federation member would delete their record too early.
     if account.is_some() && !is_member {
@@ -351,12 +349,12 @@ async fn remove_account(
         let error = format!(
             "account not found: {name:?}; no data of that name is left either; to list the accounts, run: bizra keys"
         );
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error));
+        return Err(nothing_erased(error, &response));
     }
     Ok(Json(response))
 }
 
-/// Deletes an account's data and compacts the store. Also returns whether there was, or may still be, any such data.
+/// Deletes an account's data and compacts the store. Also returns whether there was any.
 ///
 /// Compacts even if there was none, since free pages can hold what an earlier revocation deleted.
 async fn erase_account_data(
@@ -391,6 +389,6 @@ async fn erase_account_data(
         let has_answered = handles.envelope.has_answered(deadline, account.clone()).await??;
         erase_from_store(app, deadline, EnvelopesToErase::Owner(account), has_answered).await?
     };
-    had_data |= response.erased > 0 || !response.pending_replicas.is_empty();
+    had_data |= response.erased > 0;
     Ok((response, had_data))
 }

@@ -26,6 +26,7 @@ use crate::http::request_id::RequestId;
 use crate::http::router::{
     AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, matched_route, route_group,
 };
+use crate::messages::addr::Deadline;
 use crate::messages::request_records::RecordScope;
 
 /// Maximum number of ended requests on a page.
@@ -168,9 +169,27 @@ async fn list_requests(
     let RequestQuery { id, account, model, conversation, state, before, limit } = query?.0;
     let limit = validate_page_size(limit, PAGE_MAX)?;
     let filter = Box::new(RequestFilter { id, account, model, conversation, state });
-    let page =
-        app.handles.request_records.list(deadline, scope_of(&app, client)?, filter, before, limit);
-    Ok(Json(page.await?.map_err(store_error)?))
+    Ok(Json(read_page(&app, deadline, scope_of(&app, client)?, filter, before, limit).await?))
+}
+
+/// Lists the requests of this node, or of all replicas.
+pub(super) async fn read_page(
+    app: &AppState,
+    deadline: Deadline,
+    scope: RecordScope,
+    filter: Box<RequestFilter>,
+    before: Option<u64>,
+    limit: usize,
+) -> Result<RequestPage, ApiError> {
+    match &app.handles.cluster {
+        Some(cluster) => Ok(cluster.requests(deadline, scope, filter, before, limit).await??),
+        None => app
+            .handles
+            .request_records
+            .list(deadline, scope, filter, before, limit)
+            .await?
+            .map_err(store_error),
+    }
 }
 
 /// Cancels a running inference request.
@@ -191,12 +210,25 @@ async fn cancel_request(
     id: Result<Path<String>, PathRejection>,
     query: Result<Query<CancelQuery>, QueryRejection>,
 ) -> Result<Json<CancelledRequests>, ApiError> {
-    match app
-        .handles
-        .request_records
-        .cancel(deadline, scope_of(&app, client)?, id?.0, query?.0.account)
-        .await?
-    {
+    let (scope, id, account) = (scope_of(&app, client)?, id?.0, query?.0.account);
+    let everywhere = match &app.handles.cluster {
+        Some(cluster) => Some(
+            cluster.cancel_requests(deadline, scope.clone(), id.clone(), account.clone()).await?,
+        ),
+        None => None,
+    };
+    let cancelled = match everywhere {
+        Some(Ok(cancelled)) => cancelled,
+        // Without its database, a replica can still cancel its own.
+        outage => {
+            match (app.handles.request_records.cancel(deadline, scope, id, account).await?, outage)
+            {
+                (Some(0), Some(Err(error))) => return Err(error.into()),
+                (cancelled, _) => cancelled,
+            }
+        }
+    };
+    match cancelled {
         None => Err(ApiError::new(
             StatusCode::CONFLICT,
             "REQUEST_AMBIGUOUS",
@@ -253,9 +285,18 @@ async fn change_conversation(
             ApiError::bad_request("OUT_OF_RANGE", "tokens_max must be at most 1000000000000");
         return Err(error.with_details("$.tokens_max"));
     }
-    let (records, scope) = (&app.handles.request_records, scope_of(&app, client)?);
-    let changed = records.change_conversation(deadline, scope, id?.0, change.into()).await?;
-    changed.map_err(store_error)?.map(Json).map_err(|error| match error {
+    let (records, scope, id) = (&app.handles.request_records, scope_of(&app, client)?, id?.0);
+    let changed =
+        records.change_conversation(deadline, scope.clone(), id.clone(), change.into()).await?;
+    let mut changed = changed.map_err(store_error)?;
+    if let Some(cluster) = &app.handles.cluster
+        && changed != Err(ChangeError::SetByOwner)
+    {
+        // An outage is an error even if this replica has made the change, since the conversation may go on elsewhere.
+        let recorded = cluster.change_conversation(deadline, scope, id, change).await??;
+        changed = changed.or_else(|error| recorded.ok_or(error));
+    }
+    changed.map(Json).map_err(|error| match error {
         ChangeError::Unknown => ApiError::new(
             StatusCode::NOT_FOUND,
             "CONVERSATION_UNKNOWN",

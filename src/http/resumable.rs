@@ -3,6 +3,8 @@
 //! A disconnect normally cancels a generation. A phone disconnects whenever it is locked, so the web UI names its request with
 //! `x-bizra-stream-id`. A task then reads the response into memory, and every client reads that copy.
 
+mod shared;
+
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,7 +30,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 use utoipa_axum::routes;
 
-use crate::http::app::{AppState, IdentifiedClient};
+use self::shared::SharedRecording;
+use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::generation::X_BIZRA_ENVELOPE;
 use crate::http::router::{
@@ -122,6 +125,7 @@ impl ResumableStreams {
         key: StreamKey,
         response: PendingResponse,
         shutdown: ServerShutdownState,
+        shared: Option<SharedRecording>,
     ) -> Result<watch::Receiver<Recording>, PendingResponse> {
         let mut streams = self.lock();
         let running =
@@ -133,15 +137,24 @@ impl ResumableStreams {
         let (all, own_key) = (Arc::downgrade(&self.0), key.clone());
         // Otherwise the router would be stopped under it, and nothing would be charged.
         let drain_guard = shutdown.hold_drain();
+        let receiver = recording.clone();
         let recorder = async move {
-            tokio::select! {
-                biased;
-                () = copy_response(response, &sender) => {}
-                () = shutdown.wait_for_abort() => {}
+            let record = async move {
+                tokio::select! {
+                    biased;
+                    () = copy_response(response, &sender) => {}
+                    () = shutdown.wait_for_abort() => {}
+                }
+                sender.send_modify(|it| it.ended_at = Some(Instant::now()));
+            };
+            match shared {
+                Some(shared) => shared.publish(Box::pin(record), receiver, drain_guard).await,
+                None => {
+                    record.await;
+                    drop(drain_guard);
+                    tokio::time::sleep(RETENTION).await;
+                }
             }
-            sender.send_modify(|it| it.ended_at = Some(Instant::now()));
-            drop((sender, drain_guard));
-            tokio::time::sleep(RETENTION).await;
             if let Some(all) = all.upgrade() {
                 Self(all).lock().remove(&own_key);
             }
@@ -271,9 +284,13 @@ impl StreamName {
     ) -> Result<Response, ApiError> {
         let response = Box::pin(response);
         let Some((app, client, key)) = self.0.filter(|_| is_stream) else { return response.await };
-        match app.resumable_streams().record(key, response, app.readiness.clone()) {
+        let shared = SharedRecording::open(&app, &key).await;
+        match app.resumable_streams().record(key.clone(), response, app.readiness.clone(), shared) {
             Ok(recording) => replay(app, client, recording).await,
-            Err(response) => response.await,
+            Err(response) => {
+                shared::discard(&app, key).await;
+                response.await
+            }
         }
     }
 }
@@ -282,7 +299,7 @@ impl StreamName {
 ///
 /// A streamed request to `/v1/chat/completions` with the header `x-bizra-stream-id` goes on if its client disconnects. This returns its
 /// response from the start, and follows it to its end. The node keeps a response in memory for a day, unless it restarts or
-/// needs the room: an account has up to 16.
+/// needs the room: an account has up to 16. Replicas keep it in their database.
 #[utoipa::path(
     get,
     path = "/api/v1/streams/{id}",
@@ -299,7 +316,10 @@ async fn resume_stream(
 ) -> Result<Response, ApiError> {
     let key = stream_key(&app, client, &id?.0)?;
     let recording = app.resumable_streams().lock().get(&key).map(|it| it.recording.clone());
-    replay(app, client, recording.ok_or_else(unknown_stream)?).await
+    match recording {
+        Some(recording) => replay(app, client, recording).await,
+        None => shared::replay(app, client, key).await,
+    }
 }
 
 /// Cancels a resumable chat completion, and deletes its response.
@@ -311,11 +331,14 @@ async fn resume_stream(
 )]
 async fn delete_stream(
     State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<DeleteStreamResponse>, ApiError> {
     let key = stream_key(&app, client, &id?.0)?;
-    Ok(Json(DeleteStreamResponse {
-        deleted: app.resumable_streams().lock().remove(&key).is_some(),
-    }))
+    let mut deleted = app.resumable_streams().lock().remove(&key).is_some();
+    if let Some(cluster) = &app.handles.cluster {
+        deleted |= cluster.delete_streams(deadline, key.0, Some(key.1), None).await??;
+    }
+    Ok(Json(DeleteStreamResponse { deleted }))
 }

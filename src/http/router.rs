@@ -380,7 +380,8 @@ async fn authorize_and_enforce_deadline(
     let mut client = ClientIdentity::Anonymous;
     if !audience.everyone {
         client = app
-            .identify_client(peer, request.headers())
+            .load_and_identify_client(peer, request.headers())
+            .await
             .and_then(|client| audience.authorize(client).map(|()| client))
             .map_err(|error| ollama::rewrite_401_for_ollama_cli(error, class, request.headers()))?;
         request.extensions_mut().insert(IdentifiedClient(client));

@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use bizra_api::ledger::{
     Session, SessionRole, SignInLink, SignInLinkRequest, SignInRequest, SignInResponse,
 };
-use bizra_domain::ledger::{ApiKeyManagementError, INVITATION_VALID_MS, KeyChange};
+use bizra_domain::ledger::{AccountLookup, ApiKeyManagementError, INVITATION_VALID_MS, KeyChange};
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::digest::domain_separated_digest;
@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::audit::AuditedCall;
-use crate::http::auth::SIGN_IN_LINK_VALID;
+use crate::http::auth::{SIGN_IN_CODE_PREFIX, SIGN_IN_LINK_VALID, new_sign_in_code};
 use crate::http::body::{JsonBody, read_json_body_with_limit};
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::ledger::{ApiKeyPathParams, NamedKey};
@@ -71,7 +71,7 @@ async fn session(
 
 /// Creates a link that signs the node's owner in to the web UI.
 ///
-/// The link works once, within 15 minutes, and only on this replica.
+/// The link works once, within 15 minutes.
 #[utoipa::path(
     post,
     path = "/api/v1/sign-in/link",
@@ -80,6 +80,7 @@ async fn session(
 )]
 async fn create_owner_link(
     State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
     request: Request,
 ) -> Result<Json<SignInLink>, ApiError> {
     // Required in every auth mode, because the link is exchanged for the token, which works from anywhere.
@@ -88,7 +89,21 @@ async fn create_owner_link(
         read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits.get()).await?;
     validate_url(&request.url)?;
     let valid_ms = i64::try_from(SIGN_IN_LINK_VALID.as_millis()).unwrap_or_default();
-    build_link(&request.url, &app.auth.issue_sign_in_code()?, valid_ms, false).map(Json)
+    let code = match &app.handles.cluster {
+        Some(cluster) => {
+            let code = new_sign_in_code()?;
+            cluster
+                .put_sign_in_code(
+                    deadline,
+                    domain_separated_digest(code.as_bytes()),
+                    SIGN_IN_LINK_VALID,
+                )
+                .await??;
+            code
+        }
+        None => app.auth.issue_sign_in_code()?,
+    };
+    build_link(&request.url, &code, valid_ms, false).map(Json)
 }
 
 /// Creates a link that signs a device in to an account.
@@ -132,7 +147,12 @@ async fn sign_in(
     let SignInRequest { code } =
         read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits.get()).await?;
     let digest = domain_separated_digest(code.as_bytes());
-    let token = app.auth.redeem_sign_in_code(&digest);
+    let mut token = app.auth.redeem_sign_in_code(&digest);
+    if !code.starts_with(SIGN_IN_CODE_PREFIX) {
+        app.handles.accounts.load(&AccountLookup::Key(digest)).await?;
+    } else if let Some(cluster) = app.handles.cluster.as_ref().filter(|_| token.is_none()) {
+        token = cluster.redeem_sign_in_code(deadline, digest).await??.then(|| app.auth.token());
+    }
     let invited =
         app.handles.accounts.lock_key_registry().find_invitation(&digest, clock::now_ms());
     // Unknown and expired codes are not audited, or anybody could fill the log.

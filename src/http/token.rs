@@ -13,6 +13,7 @@ use utoipa_axum::routes;
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::auth::BearerToken;
 use crate::http::error::ApiError;
+use crate::http::ledger::pending_replicas;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -47,7 +48,8 @@ pub fn read_bearer_token(data_dir: &Path) -> Result<BearerToken, TokenError> {
 
 /// Rotates the API token.
 ///
-/// The old token is revoked immediately. The new token is not returned; the node's owner reads it from the token file.
+/// The old token is revoked immediately. The new token is not returned; the node's owner reads it from the token file. Each replica has
+/// a token of its own that is valid on all, and all are replaced.
 #[utoipa::path(post, path = "/api/v1/token/rotate", responses((status = 200, body = RotateTokenResponse)))]
 pub(super) async fn rotate_token(
     State(app): State<AppState>,
@@ -58,7 +60,8 @@ pub(super) async fn rotate_token(
     app.auth.verify_owner_token(&headers)?;
     if let Some(cluster) = &app.handles.cluster {
         cluster.rotate_token(deadline).await??;
-        return Ok(Json(RotateTokenResponse { rotated: true }));
+        let pending_replicas = pending_replicas(&app, deadline, true).await;
+        return Ok(Json(RotateTokenResponse { rotated: true, pending_replicas }));
     }
     let task = bizra_os::task::spawn_blocking(move || {
         let generate = || token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new);
@@ -69,7 +72,7 @@ pub(super) async fn rotate_token(
         ApiError::new(status, "TOKEN_FAILED", error).with_log_reason(reason)
     };
     match task.await {
-        Ok(Ok(())) => Ok(Json(RotateTokenResponse { rotated: true })),
+        Ok(Ok(())) => Ok(Json(RotateTokenResponse { rotated: true, pending_replicas: Vec::new() })),
         Ok(Err(error)) => Err(rotation_error(error.to_string())),
         Err(error) => Err(rotation_error(error.to_string())),
     }

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::inference::{InferenceError, InferenceRequest};
 use bizra_domain::ledger::{
-    Account, ApiKey, ApiKeyDenial, ApiKeyRegistry, BudgetStatus, ClientPermissions, CostEstimate,
-    LedgerEntry, PrivateAnswerMetadata, RequestTokenUpperBound, SpendingReservation,
+    Account, AccountLookup, ApiKey, ApiKeyDenial, ApiKeyRegistry, BudgetStatus, ClientPermissions,
+    CostEstimate, LedgerEntry, PrivateAnswerMetadata, RequestTokenUpperBound, SpendingReservation,
     TokenReservation, UsageCounters, client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
@@ -35,8 +35,17 @@ const BUDGET_WAITERS_MAX: usize = 32;
 /// long.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// Initial part of the wait for a lease, during which all replicas sync at their highest rate to release unused budget.
+/// Initial part of the wait for a lease, during which this replica syncs at its highest rate.
 const LEASE_WAIT_URGENT: Duration = Duration::from_secs(1);
+
+/// Wait after which a request that needs most of a budget settles for half. Smaller ones could keep it out for ever.
+const OVERDUE_AFTER: Duration = Duration::from_secs(5);
+
+/// Longest wait for the sync that shows whether another replica has just created an account or a key.
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Function that reads an account from the store. It blocks.
+pub type FindAccountFn = dyn Fn(&AccountLookup) -> Result<Option<Account>, String> + Send + Sync;
 
 /// Shared handle to the node's API keys and token budgets; cheap to clone.
 #[derive(Clone)]
@@ -46,8 +55,11 @@ struct ClientAccountsInner {
     key_registry: Mutex<ApiKeyRegistry>,
     budget_released: Notify,
     sync_requested: Arc<Notify>,
-    needs_lease_urgently: AtomicBool,
-    needs_full_sync: AtomicBool,
+    /// Number of syncs with the replicas' database that have begun.
+    syncs_begun: AtomicU64,
+    /// Number of the last sync that has ended; `None` if it failed, and on a single node.
+    last_sync: watch::Sender<Option<u64>>,
+    find_account: Box<FindAccountFn>,
     /// Number of requests per client that wait for token budget: each waiting request holds one clone of the `Arc`.
     waiters: Mutex<HashMap<ClientIdentity, Arc<()>>>,
     /// Signals that an API key or the owner's token has been revoked.
@@ -72,6 +84,7 @@ impl Default for ClientAccounts {
         Self::new(
             ApiKeyRegistry::default(),
             UsageLedgerMeter::default(),
+            Box::new(|_| Ok(None)),
             |_| Box::pin(async { Ok(()) }),
             drop,
         )
@@ -84,6 +97,7 @@ impl ClientAccounts {
     pub fn new(
         key_registry: ApiKeyRegistry,
         meter: UsageLedgerMeter,
+        find_account: Box<FindAccountFn>,
         write_ledger_entry: impl Fn(LedgerEntry) -> LedgerWrite + Send + Sync + 'static,
         send_alert: impl Fn(BudgetStatus) + Send + Sync + 'static,
     ) -> Self {
@@ -91,8 +105,9 @@ impl ClientAccounts {
             key_registry: Mutex::new(key_registry),
             budget_released: Notify::new(),
             sync_requested: Arc::default(),
-            needs_lease_urgently: AtomicBool::default(),
-            needs_full_sync: AtomicBool::default(),
+            syncs_begun: AtomicU64::default(),
+            last_sync: watch::Sender::new(None),
+            find_account,
             waiters: Mutex::default(),
             revocations: watch::Sender::new(()),
             meter,
@@ -105,30 +120,97 @@ impl ClientAccounts {
         self.0.key_registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the client that this API key secret belongs to.
+    /// Loads an account from the store unless it is loaded, and returns whether it exists. May block on disk I/O.
     ///
     /// # Errors
-    /// [`ApiKeyDenial::UnknownKey`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
+    /// [`ApiKeyDenial::Unreadable`].
+    pub(crate) fn load_blocking(&self, lookup: &AccountLookup) -> Result<bool, ApiKeyDenial> {
+        let mut registry = self.lock_key_registry();
+        while registry.needs_load(lookup) {
+            let generation = registry.generation();
+            drop(registry);
+            let stored = (self.0.find_account)(lookup).map_err(|error| {
+                tracing::warn!(error, "failed to load an account");
+                ApiKeyDenial::Unreadable
+            })?;
+            registry = self.lock_key_registry();
+            if registry.generation() == generation {
+                registry.load(lookup, stored);
+                break;
+            }
+        }
+        Ok(registry.is_loaded(lookup))
+    }
+
+    /// Like [`Self::authenticate`], after loading the key's account. May block on disk I/O.
+    ///
+    /// # Errors
+    /// [`ApiKeyDenial`].
+    pub fn authenticate_blocking(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
+        self.load_blocking(&AccountLookup::of_secret(secret))?;
+        self.authenticate(secret)
+    }
+
+    /// Like [`Self::load_blocking`], on a blocking thread if it has to read.
+    pub(crate) async fn load_from_store(
+        &self,
+        lookup: &AccountLookup,
+    ) -> Result<bool, ApiKeyDenial> {
+        {
+            let registry = self.lock_key_registry();
+            if !registry.needs_load(lookup) {
+                return Ok(registry.is_loaded(lookup));
+            }
+        }
+        let (accounts, lookup) = (self.clone(), lookup.clone());
+        let load = bizra_os::task::spawn_blocking(move || accounts.load_blocking(&lookup));
+        load.await.unwrap_or(Err(ApiKeyDenial::Unreadable))
+    }
+
+    /// Loads an account if it exists. If a replica does not know it, it waits for a sync first.
+    pub(crate) async fn load(&self, lookup: &AccountLookup) -> Result<(), ApiKeyDenial> {
+        if self.load_from_store(lookup).await? || self.0.last_sync.borrow().is_none() {
+            return Ok(());
+        }
+        let (begun, mut syncs) =
+            (self.0.syncs_begun.load(Ordering::Acquire), self.0.last_sync.subscribe());
+        self.0.sync_requested.notify_one();
+        let synced =
+            async { syncs.wait_for(|it| it.is_none_or(|number| number > begun)).await.is_ok() };
+        let _ = tokio::time::timeout(SYNC_WAIT_MAX, synced).await;
+        self.load_from_store(lookup).await.map(drop)
+    }
+
+    /// [Loads](Self::load) and returns the account with this name.
+    pub(crate) async fn find(&self, name: &str) -> Result<Option<Account>, ApiKeyDenial> {
+        self.load(&AccountLookup::Name(name.to_owned())).await?;
+        Ok(self.lock_key_registry().account(name).ok().cloned())
+    }
+
+    /// Returns the client that this API key secret belongs to, if its account is loaded.
+    ///
+    /// # Errors
+    /// [`ApiKeyDenial`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.lock_key_registry().authenticate(secret, clock::now_ms())
     }
 
-    /// Adds or replaces an account. Requests and WebSockets of the keys that it no longer has end.
-    pub(crate) fn insert_account(&self, account: Account) {
-        if account.is_obsolete() {
-            return self.remove_account(&account);
-        }
-        self.lock_key_registry().insert(account);
+    /// Puts a stored change of the account `name` in force; `None` removes it.
+    pub(crate) fn apply(&self, name: &str, account: Option<Account>) {
+        let account = account.filter(|it| !it.is_obsolete());
+        let mut registry = self.lock_key_registry();
+        let removed = registry.account(name).ok().filter(|_| account.is_none()).cloned();
+        registry.apply(name, account);
+        drop(registry);
+        self.on_accounts_changed(removed.iter());
+    }
+
+    /// Ends the requests and WebSockets of the keys that are gone, and drops the metrics of the `removed` accounts.
+    pub(crate) fn on_accounts_changed<'a>(&self, removed: impl Iterator<Item = &'a Account>) {
+        removed.for_each(|it| self.0.meter.remove_account(&it.ledger_account()));
         self.notify_revocation();
         // A budget may have grown.
         self.wake_budget_waiters();
-    }
-
-    /// Removes an account, ends the requests and WebSockets of its keys, and drops its metrics.
-    pub(crate) fn remove_account(&self, account: &Account) {
-        self.lock_key_registry().remove(account);
-        self.0.meter.remove_account(&account.ledger_account());
-        self.notify_revocation();
     }
 
     /// Runs `work`, and drops it as soon as the API key of `client` is revoked or rotated.
@@ -159,20 +241,23 @@ impl ClientAccounts {
         &self.0.sync_requested
     }
 
-    /// Whether a request has urgently asked for a larger budget lease since the last call.
-    pub(crate) fn take_urgent_lease_request(&self) -> bool {
-        self.0.needs_lease_urgently.swap(false, Ordering::Relaxed)
+    /// Records that a sync with the replicas' database begins, and returns its number.
+    pub(crate) fn begin_sync(&self) -> u64 {
+        self.0.syncs_begun.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Makes the next sync compare every account with the shared database, because one was changed without it.
-    pub(crate) fn request_full_sync(&self) {
-        self.0.needs_full_sync.store(true, Ordering::Release);
-        self.0.sync_requested.notify_one();
+    /// Records that the sync with this number has ended; `None` if it has failed.
+    pub(crate) fn end_sync(&self, number: Option<u64>) {
+        self.0.last_sync.send_replace(number);
+        // A failure may also end a wait for a lease.
+        self.wake_budget_waiters();
     }
 
-    /// Whether [`request_full_sync`](Self::request_full_sync) was called since the last call.
-    pub(crate) fn take_full_sync_request(&self) -> bool {
-        self.0.needs_full_sync.swap(false, Ordering::Acquire)
+    fn on_budget_released(&self) {
+        self.wake_budget_waiters();
+        if self.lock_key_registry().has_contended_leases() {
+            self.0.sync_requested.notify_one();
+        }
     }
 
     /// Makes the requests that wait for token budget try again.
@@ -282,7 +367,13 @@ impl ClientAccounts {
         client: ClientIdentity,
         usage_max: RequestTokenUpperBound<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
-        let reserve = || self.lock_key_registry().reserve(client, usage_max, clock::now_ms());
+        let reserve = |is_overdue| {
+            self.lock_key_registry().reserve(
+                client,
+                RequestTokenUpperBound { is_overdue, ..usage_max },
+                clock::now_ms(),
+            )
+        };
         let reservation = self.wait_for_budget(client, reserve).await.inspect_err(|_| {
             self.lock_key_registry()
                 .account_of(client)
@@ -296,21 +387,22 @@ impl ClientAccounts {
         }))
     }
 
-    /// Calls `reserve` until it succeeds, or fails for a reason that waiting does not remove.
+    /// Calls `reserve` until it succeeds, or fails for a reason that waiting does not remove. Its argument is whether the
+    /// request is overdue.
     async fn wait_for_budget<T>(
         &self,
         client: ClientIdentity,
-        mut reserve: impl FnMut() -> Result<T, ApiKeyDenial>,
+        mut reserve: impl FnMut(bool) -> Result<T, ApiKeyDenial>,
     ) -> Result<T, ApiKeyDenial> {
         let (mut waiter_guard, mut lease_requested_at) = (None, None);
+        let started_at = Instant::now();
         loop {
             let budget_released = self.0.budget_released.notified();
-            let result = reserve();
+            let result = reserve(started_at.elapsed() >= OVERDUE_AFTER);
             let may_wait = match result {
                 Err(ApiKeyDenial::LeasePending) => {
                     let waited = lease_requested_at.get_or_insert_with(Instant::now).elapsed();
                     if waited < LEASE_WAIT_URGENT {
-                        self.0.needs_lease_urgently.store(true, Ordering::Relaxed);
                         self.0.sync_requested.notify_one();
                     }
                     waited < LEASE_WAIT_MAX
@@ -410,7 +502,9 @@ impl TokenBudgetHold {
         let reservation = match reserve_with(None) {
             Err(ApiKeyDenial::UnknownPrice(_)) => {
                 let estimate = estimate();
-                self.accounts.wait_for_budget(self.client, || reserve_with(estimate)).await
+                let reserve =
+                    |is_overdue| reserve_with(estimate.map(|it| CostEstimate { is_overdue, ..it }));
+                self.accounts.wait_for_budget(self.client, reserve).await
             }
             reservation => reservation,
         }?;
@@ -493,7 +587,7 @@ impl TokenBudgetHold {
         self.accounts
             .lock_key_registry()
             .settle_reservation(&self.reservation, usage.total_tokens());
-        self.accounts.wake_budget_waiters();
+        self.accounts.on_budget_released();
         meter.record_request(account, outcome);
         meter.record_tokens(account, usage.total_tokens());
     }
@@ -558,7 +652,7 @@ impl SpendingHold {
         });
         let cost = usage.cost_nanousd.cast_unsigned();
         let alerts = self.accounts.lock_key_registry().settle_spending(&reservation, cost);
-        self.accounts.wake_budget_waiters();
+        self.accounts.on_budget_released();
         alerts.into_iter().for_each(&self.accounts.0.send_alert);
         write
     }

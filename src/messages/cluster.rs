@@ -1,18 +1,26 @@
 //! Requests to the cluster actor, which connects a replica to the PostgreSQL database of its cluster.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bizra_api::envelope::{EnvelopeSearchPage, EraseEnvelopesResponse};
 use bizra_api::replicas::ReplicaList;
+use bizra_api::requests::{ConversationChangeRequest, RequestPage};
+use bizra_cluster::protocol::StreamPart;
 use bizra_domain::envelope_search::EnvelopeSearch;
 use bizra_domain::ledger::{Account, ApiKeyManagementError, LedgerEntry};
 use bizra_domain::personal_data::RemovedAccount;
+use bizra_domain::request_record::RequestFilter;
+use bizra_domain::request_record::conversations::ConversationSummary;
+use bizra_proof::digest::Digest;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope};
 use bizra_proof::identity::IdentityInfo;
 use bizra_proof::tlog::InclusionProof;
 
 use crate::messages::addr::CallError;
+use crate::messages::request_records::RecordScope;
 use crate::messages::requests::requests;
 
 /// Failure to read or write the state that replicas share, with its cause.
@@ -65,7 +73,7 @@ requests! {
         put_key => PutKey { account: Box<Account>, is_removed: bool } -> Result<Result<(), ApiKeyManagementError>, ClusterError>, once if *is_removed;
         /// Waits up to 2 s for the replicas to confirm the changes to API keys so far, and names those that have not.
         lagging_replicas => Lagging {} -> Result<Vec<String>, ClusterError>;
-        /// Replaces the owner's token on all replicas.
+        /// Replaces the tokens of all replicas.
         rotate_token => RotateToken {} -> Result<(), ClusterError>;
         /// Returns the daily usage of one account, or of all, summed over the replicas.
         usage => Usage { days: RangeInclusive<u32>, account: Option<String> } -> Result<Vec<LedgerEntry>, ClusterError>;
@@ -85,5 +93,23 @@ requests! {
         erase => Erase { erasure: EnvelopesToErase } -> Result<EraseEnvelopesResponse, ClusterError>, once;
         /// Like `erase` for an account whose keys are revoked, and also makes every replica delete its documents and preferences.
         erase_account => EraseAccount { removed: RemovedAccount } -> Result<EraseEnvelopesResponse, ClusterError>, once;
+        /// Lists the running requests of all replicas, and about `limit` that ended before the cursor `before`.
+        requests => Requests { scope: RecordScope, filter: Box<RequestFilter>, before: Option<u64>, limit: usize } -> Result<RequestPage, ClusterError>;
+        /// Has the replicas cancel the running requests with this id, and returns their number; `None` if they are of several accounts.
+        cancel_requests => CancelRequests { scope: RecordScope, id: String, account: Option<String> } -> Result<Option<usize>, ClusterError>;
+        /// Has the live replicas that know a conversation change it. Returns the totals of its latest records, if it has any.
+        change_conversation => ChangeConversation { scope: RecordScope, id: String, change: ConversationChangeRequest } -> Result<Option<ConversationSummary>, ClusterError>;
+        /// Makes the code with this digest sign the owner in on any replica, once.
+        put_sign_in_code => PutSignInCode { digest: Digest, lifetime: Duration } -> Result<(), ClusterError>;
+        /// Uses up such a code, and returns whether it was valid.
+        redeem_sign_in_code => RedeemSignInCode { digest: Digest } -> Result<bool, ClusterError>, once;
+        /// Begins to share a resumable response of `owner`, who keeps `streams_max`. Returns `false` if the node stores no text.
+        open_stream => OpenStream { owner: String, id: String, recording: String, streams_max: usize } -> Result<bool, ClusterError>;
+        /// Adds to a shared response. Returns `false` if it was deleted.
+        append_stream => AppendStream { part: Arc<StreamPart> } -> Result<bool, ClusterError>;
+        /// Reads a part of a shared response, from the byte `start`.
+        read_stream => ReadStream { owner: String, id: String, start: usize } -> Result<Option<StreamPart>, ClusterError>;
+        /// Deletes the shared response `id`, or those of a saved `conversation`. Returns whether there was any.
+        delete_streams => DeleteStreams { owner: String, id: Option<String>, conversation: Option<String> } -> Result<bool, ClusterError>;
     }
 }

@@ -1,8 +1,8 @@
 //! Requests to the ledger actor, which manages API keys and reports usage.
 
 pub use bizra_api::ledger::{
-    ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, LabeledKeyStatus, MemberBalance,
-    UsageReport, UsageReportRow,
+    ApiKeyList, ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, LabeledKeyStatus,
+    MemberBalance, UsageReport, UsageReportRow,
 };
 use bizra_domain::ledger::{ApiKeyManagementError, KeyChange, KeyName};
 use bizra_domain::rate::ClientIdentity;
@@ -49,8 +49,8 @@ requests! {
         change_key => ChangeKey { caller: ClientIdentity, name: KeyName, change: KeyChange } -> Result<CreatedApiKey, UsageLedgerError>, once if change.issues_secret() || *change == KeyChange::Revoke;
         /// Removes an account with its keys. Its usage is kept, and the caller must delete its data.
         remove_account => RemoveAccount { name: String } -> Result<(), UsageLedgerError>, once;
-        /// Lists all accounts with their keys.
-        keys => Keys {} -> Vec<ApiKeyStatus>;
+        /// Lists up to `limit` accounts with their keys, from the name `first`.
+        keys => Keys { first: String, limit: usize } -> Result<ApiKeyList, UsageLedgerError>;
         /// Charges the token usage of a request that produced no signed envelope.
         pay => Pay { charge: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;
         /// Reports the usage of the last `days` days, including today.

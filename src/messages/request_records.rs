@@ -50,6 +50,11 @@ pub enum RecordScope {
 }
 
 impl RecordScope {
+    /// Returns the storage id of the account, unless all records are in this scope.
+    pub fn account(&self) -> Option<&str> {
+        if let Self::Account(id) = self { Some(id) } else { None }
+    }
+
     /// Whether the records of the account with the storage id `owner` are in this scope.
     pub fn includes(&self, owner: &str) -> bool {
         match self {

@@ -77,6 +77,8 @@ requests! {
         list => List { owner: SecretsOwner } -> Result<SecretList, SecretsError>;
         /// Forgets the selected secrets, or none if a name is unknown, and returns the rest.
         forget => Forget { owner: SecretsOwner, selection: ForgetSecretsRequest } -> Result<SecretList, SecretsError>, once;
+        /// Applies other replicas' changes to the accounts that are in memory.
+        refresh => Refresh {} -> Result<(), SecretsError>;
         /// Deletes everything of the account with this name in the ledger, and of earlier accounts of that name.
         erase_account => EraseAccount { account: String } -> Result<(), SecretsError>;
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bizra_domain::ledger::{ApiKeyRegistry, BudgetStatus};
+use bizra_domain::ledger::{AccountLookup, ApiKeyRegistry, BudgetStatus};
 use bizra_store::{Store, StoreError};
 use serde_json::json;
 use tracing::warn;
@@ -21,6 +21,14 @@ pub(super) fn build(
 ) -> ClientAccounts {
     // A request must not keep the store open.
     let store = Arc::downgrade(store);
+    let find_account = {
+        let store = store.clone();
+        move |lookup: &AccountLookup| {
+            let found =
+                store.upgrade().ok_or(StoreError::Closed).and_then(|it| it.find_account(lookup));
+            found.map_err(|it| it.to_string())
+        }
+    };
     let write_ledger_entry = move |debit| -> LedgerWrite {
         let write = store.upgrade().map(|store| store.record_usage(debit));
         Box::pin(async {
@@ -38,5 +46,11 @@ pub(super) fn build(
         }
         events.publish(Event::Inference(InferenceEvent::BudgetNearlySpent(budget)));
     };
-    ClientAccounts::new(registry, metrics.usage_ledger_meter(), write_ledger_entry, send_alert)
+    ClientAccounts::new(
+        registry,
+        metrics.usage_ledger_meter(),
+        Box::new(find_account),
+        write_ledger_entry,
+        send_alert,
+    )
 }

@@ -31,7 +31,8 @@ async fn node_in(dir: tempfile::TempDir, limits: PreferenceLimits, free_bytes_mi
     settings.restart_policy.backoff.delay_max = settings.restart_policy.backoff.initial_delay;
     let store = Arc::new(Store::open(dir.path(), free_bytes_min).unwrap());
     let (now_ms, meter) = (|| 1_767_225_600_123, settings.metrics.preference_meter());
-    let actor = PreferencesActor { store: Arc::clone(&store), limits, now_ms, meter };
+    let actor =
+        PreferencesActor { store: Arc::clone(&store), database: None, limits, now_ms, meter };
     let make_actor = move || actor.clone();
     let (child, preferences) = ChildSpec::for_actor(
         preferences::NAME,

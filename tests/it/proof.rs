@@ -82,7 +82,7 @@ async fn proof_fixture_with_store(
         let (identity, gates, store) =
             (signer.clone(), gates_addr.clone(), Arc::clone(&shared_store));
         let (events, meter) = (events.clone(), meter.clone());
-        EnvelopeActor { identity, gates, store, limits, now_ms, events, meter }
+        EnvelopeActor { identity, gates, store, database: None, limits, now_ms, events, meter }
     };
     let (envelope_child, envelope) =
         ChildSpec::for_actor("envelope", permanent(), SECOND, 256, metrics, make_actor);

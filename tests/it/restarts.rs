@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::Arc;
 
-use bizra_domain::ledger::{Account, ApiKeyLimits};
+use bizra_domain::ledger::{Account, ApiKeyLimits, KeyChange, KeyName};
 use bizra_domain::pattern::PatternId;
 use bizra_domain::pattern::table::PendingPatternWrite;
 use bizra_gates::constitution::DEFAULT_TOML;
@@ -73,7 +73,7 @@ async fn work_that_hangs_is_reported_and_freed_by_a_restart() {
 async fn writes_wait_while_the_store_has_no_writer_and_its_actor_starts_one() {
     let dir = tempfile::tempdir().unwrap();
     let (store, settings) = (Arc::new(Store::open(dir.path(), 0).unwrap()), settings());
-    let actor = StoreActor { store: Arc::clone(&store) };
+    let actor = StoreActor { store: Arc::clone(&store), database: None };
     let make_actor = move || actor.clone();
     let (spec, _) =
         ChildSpec::for_actor("store", permanent(), SECOND, 1, &settings.metrics, make_actor);
@@ -100,13 +100,17 @@ async fn a_restart_of_the_ledger_reads_the_keys_again() {
     let (spec, ledger) =
         ChildSpec::for_actor("ledger", permanent(), SECOND, 8, metrics, move || actor.clone());
     let root = support::root(&settings, vec![spec]).await;
+    let (name, change) = (KeyName::parse("ann").unwrap(), KeyChange::Create(Box::default()));
+    let owner = std::net::IpAddr::from([127, 0, 0, 1]).into();
+    ledger.change_key(test_deadline(), owner, name, change).await.unwrap().unwrap();
     let (digest, limits) = (domain_separated_digest(b"secret"), ApiKeyLimits::default());
-    let mut batch = KeyValueWriteBatch::default();
-    batch.put(KeyValueTable::Keys, "ann", &Account::new("ann", digest, limits));
-    store.write_rows(batch).await.unwrap();
+    store.write_account(&Account::new("ann", digest, limits)).await.unwrap();
     accounts.authenticate(b"secret").unwrap_err();
     inject_fault(&root, "ledger", InjectableFault::Error).await;
-    assert_eq!(ledger.keys(test_deadline()).await.unwrap().len(), 1);
+    assert_eq!(
+        ledger.keys(test_deadline(), String::new(), 9).await.unwrap().unwrap().keys.len(),
+        1
+    );
     accounts.authenticate(b"secret").unwrap();
 }
 

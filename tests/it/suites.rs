@@ -55,9 +55,9 @@ fn python_client_package_passes_its_tests() {
     assert_succeeds(&mut pytest("bindings/sovereign", ""));
 }
 
-fn replicas(selection: &str) -> Command {
-    let mut pytest = system_tests("tests/replicas", selection);
-    pytest.env("BIZRA_TEST_POSTGRES", tools::path("replicas/bin/postgres"));
+fn replicas(file: &str) -> Command {
+    let mut pytest = system_tests("tests/replicas", "");
+    pytest.arg(file).env("BIZRA_TEST_POSTGRES", tools::path("replicas/bin/postgres"));
     pytest.env("BIZRA_TEST_NGINX", tools::path("replicas/bin/nginx"));
     pytest.env("PATH", tools::shell_path());
     pytest
@@ -65,12 +65,28 @@ fn replicas(selection: &str) -> Command {
 
 #[test]
 fn replicas_share_keys_and_envelopes() {
-    assert_succeeds(&mut replicas("not Faults"));
+    assert_succeeds(replicas("test_replicas.py").args(["-k", "not Faults"]));
 }
 
 #[test]
 fn replicas_survive_faults() {
-    assert_succeeds(&mut replicas("Faults"));
+    assert_succeeds(&mut replicas("test_replicas.py::Faults"));
+}
+
+#[test]
+fn replicas_share_the_data_of_accounts() {
+    assert_succeeds(&mut replicas("test_data.py"));
+}
+
+#[test]
+fn replicas_work_through_pgbouncer() {
+    let pgbouncer = tools::path("pgbouncer/pgbouncer");
+    assert_succeeds(replicas("test_pgbouncer.py").env("BIZRA_TEST_PGBOUNCER", pgbouncer));
+}
+
+#[test]
+fn replicas_match_a_model_under_random_faults() {
+    assert_succeeds(&mut replicas("test_model.py"));
 }
 
 #[test]

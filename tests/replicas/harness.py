@@ -20,6 +20,7 @@ import subprocess
 import tempfile
 import threading
 import time
+import unittest
 
 CHECKOUT = pathlib.Path(__file__).resolve().parents[2]
 PROGRAMS = pathlib.Path(os.environ["BIZRA_TEST_PROGRAMS"]).resolve()
@@ -27,6 +28,7 @@ POSTGRES, NGINX = (
     pathlib.Path(os.environ.get(f"BIZRA_TEST_{name.upper()}", CHECKOUT / f"target/tools/replicas/bin/{name}"))
     for name in ("postgres", "nginx")
 )
+PGBOUNCER = os.environ.get("BIZRA_TEST_PGBOUNCER", CHECKOUT / "target/tools/pgbouncer/pgbouncer")
 PROMPT_TOKENS, COMPLETION_TOKENS = 6, 64
 ANSWER_TOKENS = PROMPT_TOKENS + COMPLETION_TOKENS
 WORDS = "A supervisor restarts each child that fails and logs the reason for the restart .".split()
@@ -53,7 +55,7 @@ def eventually(condition, seconds=60):
 
 
 class Engine(http.server.BaseHTTPRequestHandler):
-    """OpenAI-style server that streams one token per chunk, and pauses for `server.seconds` halfway."""
+    """OpenAI-style server that streams one token per chunk, and pauses halfway for `server.seconds` and until `server.may_finish`."""
 
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
@@ -65,12 +67,15 @@ class Engine(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.server.requests.append(request)
         self.reply("text/event-stream", answer_stream(request.get("max_tokens", COMPLETION_TOKENS)), self.server.seconds)
 
     def reply(self, content_type, body, seconds):
         head = f"HTTP/1.1 200 OK\r\ncontent-type: {content_type}\r\ncontent-length: {len(body)}\r\n\r\n".encode()
         self.wfile.write(head + body[: len(body) // 2])
         time.sleep(seconds)
+        if self.command == "POST":
+            self.server.may_finish.wait()
         self.wfile.write(body[len(body) // 2 :])
 
 
@@ -146,17 +151,33 @@ class Postgres:
     def __init__(self, stack):
         self.root, self.port = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
         subprocess.run(["cp", "-a", f"{empty_database()}/.", self.root], check=True)
+        self.standby = None
         self.start()
         stack.callback(self.stop)
+        stack.callback(self.stop_standby)
 
     def copy_to_standby(self):
         """Makes a standby that gets no change after this call."""
+        shutil.rmtree(self.root / "standby", ignore_errors=True)
         command = [POSTGRES.with_name("pg_basebackup"), *"-D standby -c fast -N -R -d".split(), self.url()]
         subprocess.run(AS_POSTGRES + command, cwd=self.root, check=True)
 
+    def start_synchronous_standby(self):
+        self.copy_to_standby()
+        with (self.root / "log").open("a") as log:
+            self.standby = subprocess.Popen([*AS_POSTGRES, POSTGRES, "-D", "standby", "-p", str(free_port()), "-h", "127.0.0.1", "-k", ""], cwd=self.root, stderr=log)
+        eventually(lambda: self.query("SELECT state FROM pg_stat_replication") == "streaming")
+        self.query("ALTER SYSTEM SET synchronous_standby_names = '*'"), self.query("SELECT pg_reload_conf()")
+        eventually(lambda: self.query("SELECT sync_state FROM pg_stat_replication") == "sync")
+
+    def stop_standby(self):
+        if self.standby:
+            self.standby.send_signal(signal.SIGQUIT)
+            self.standby.wait()
+
     def fail_over(self):
         """Loses the primary, and promotes the standby at its address."""
-        self.stop()
+        self.stop(), self.stop_standby()
         shutil.rmtree(self.root / "data")
         (self.root / "standby").rename(self.root / "data")
         (self.root / "data/postgresql.auto.conf").write_text("")
@@ -177,8 +198,34 @@ class Postgres:
         self.process.send_signal(signal.SIGQUIT)
         self.process.wait()
 
+    def add_idle_accounts(self, count):
+        """Adds accounts with a budget and a key that nobody has, which is much faster than through the API."""
+        record = "json_build_object('name', name, 'digest', digest, 'terms', '{\"tokens_per_day\": 1000000}'::json)"
+        self.query(
+            f"UPDATE bizra.cluster_info SET revision = revision + {count}; "
+            "INSERT INTO bizra.api_keys (digest, name, account, tokens_per_day, record, revision) "
+            f"SELECT digest, name, 'key:' || name, 1000000, {record}, revision - i + 1 FROM bizra.cluster_info, generate_series(1, {count}) AS i, "
+            "LATERAL (SELECT 'idle' || i AS name, bizra.hash_token(i::text) AS digest) AS account"
+        )
+
     def query(self, sql):
         return subprocess.check_output([POSTGRES.with_name("psql"), "-XAtc", sql, self.url()], text=True).strip()
+
+
+class Pooler:
+    """PgBouncer in transaction mode. It hands out its server connections in turn, so that no session survives."""
+
+    def __init__(self, stack, postgres):
+        self.port, self.log = free_port(), postgres.root / "pgbouncer.log"
+        (postgres.root / "users").write_text('"bizra" "hunter2"\n')
+        (postgres.root / "pgbouncer.ini").write_text(
+            f"[databases]\npostgres = host=127.0.0.1 port={postgres.port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\n"
+            "unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = users\npool_mode = transaction\ndefault_pool_size = 4\n"
+            "server_round_robin = 1\nserver_reset_query = DISCARD ALL\nserver_reset_query_always = 1\n"
+        )
+        with self.log.open("a") as log:
+            stack.callback(stack.enter_context(subprocess.Popen([*AS_POSTGRES, PGBOUNCER, "pgbouncer.ini"], cwd=postgres.root, stderr=log)).kill)
+        eventually(lambda: subprocess.run([POSTGRES.with_name("pg_isready"), "-qd", postgres.url(self.port)]).returncode == 0)
 
 
 class Endpoint:
@@ -196,9 +243,9 @@ class Endpoint:
             text = response.read().decode()
             return response.status, json.loads(text) if "application/json" in response.getheader("content-type", "") else text
 
-    def chat(self, secret, **headers):
+    def chat(self, secret, text="Why?", fields={}, **headers):
         """Streams an answer. Returns "ok" and its id, or else the error code and None."""
-        body = {"model": "m", "stream": True, "max_tokens": COMPLETION_TOKENS, "messages": [{"role": "user", "content": "Why?"}]}
+        body = {"model": "m", "stream": True, "max_tokens": COMPLETION_TOKENS, "messages": [{"role": "user", "content": text}]} | fields
         try:
             status, response = self.request("/v1/chat/completions", secret, body, **headers)
         except (OSError, http.client.HTTPException):
@@ -216,7 +263,7 @@ class Replica(Endpoint):
         """`settings` are environment variables without the prefix, such as CLUSTER__POSTGRES_URL."""
         super().__init__()
         self.data, self.log = service.root / str(self.port), service.root / f"{self.port}.log"
-        self.link = Server(service, Link, target=service.postgres.port, is_up=threading.Event(), round_trips=0)
+        self.link = Server(service, Link, target=service.database_port, is_up=threading.Event(), round_trips=0)
         self.link.is_up.set()
         self.settings = {"CLUSTER__POSTGRES_URL": service.postgres.url(self.link.port)} | settings
         if copy_of:
@@ -274,7 +321,7 @@ class Replica(Endpoint):
         page = self.owner(path)
         while True:
             yield from page[items]
-            if page["next"] is None:
+            if page.get("next") is None:
                 return
             page = self.owner(f"{path}&{cursor}={page['next']}")
 
@@ -282,21 +329,26 @@ class Replica(Endpoint):
 class Service(contextlib.ExitStack):
     """A temporary database and engine, and the replicas that use them."""
 
-    def __init__(self):
+    def __init__(self, is_pooled=False):
         super().__init__()
         # Budgets are renewed at midnight UTC.
         time.sleep(left if (left := 86_400 - time.time() % 86_400) < 120 else 0)
         self.root = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
-        self.postgres, self.engine = Postgres(self), Server(self, Engine, seconds=0)
+        self.postgres, self.engine = Postgres(self), Server(self, Engine, seconds=0, may_finish=threading.Event())
+        self.engine.requests = collections.deque(maxlen=100)
+        self.engine.may_finish.set()
+        self.pooler = Pooler(self, self.postgres) if is_pooled else None
+        self.database_port = (self.pooler or self.postgres).port
 
     def replicas(self, count, **settings):
         """Starts replicas at the same time."""
         return [it.ready() for it in [Replica(self, **settings) for _ in range(count)]]
 
-    def balancer(self, replicas):
-        """Starts nginx with deploy/nginx.conf, but without affinity, so that every key uses every replica."""
+    def balancer(self, replicas, method="least_conn;", is_transparent=False):
+        """Starts nginx with deploy/nginx.conf. `method` replaces its affinity unless it is None, so that every key uses every replica."""
         endpoint, config = Endpoint(), (CHECKOUT / "deploy/nginx.conf").read_text()
-        config = re.sub(r"hash .*;", "least_conn;", config).replace("listen 3001", f"listen 127.0.0.1:{endpoint.port}")
+        config = re.sub(r"hash .*;", r"\g<0>" if method is None else method, config).replace("listen 3001", f"listen 127.0.0.1:{endpoint.port}")
+        config = re.sub(r".*X-Forwarded-For.*", "", config) if is_transparent else config
         config = re.sub(r"replica(\d):3001 resolve", lambda it: f"127.0.0.1:{replicas[int(it[1]) % len(replicas)].port}", config)
         path = self.root / f"nginx-{endpoint.port}"
         folders = "".join(f"{it}_temp_path {path}.{it};" for it in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
@@ -338,6 +390,24 @@ class Load:
             thread.join()
 
 
+class ServiceTest(unittest.TestCase):
+    is_pooled = False
+
+    def setUp(self):
+        self.service = Service(self.is_pooled)
+        self.addCleanup(self.service.close)
+        self.postgres, self.engine = self.service.postgres, self.service.engine
+
+    def shared_key(self, replicas, name, **limits):
+        secret = replicas[0].create_key(name, **limits)
+        self.assertEqual([accepts(it, secret) for it in replicas], [True] * len(replicas))
+        return secret
+
+
+def accepts(replica, secret):
+    return replica.request("/api/v1/key", secret)[0] == 200
+
+
 def run_faults(service, keys, callers, outage_seconds):
     """Kills and cuts off replicas and stops PostgreSQL under load, then checks budgets and usage. Returns a summary."""
     replicas = a, b, c = service.replicas(3)
@@ -372,10 +442,10 @@ def run_faults(service, keys, callers, outage_seconds):
     assert used == signed, used.items() ^ signed.items()
     assert {id for _, id in load.results if id} <= ids, "an acknowledged answer was lost"
     overruns = [used.get(f"key:{name}", 0) - budget for name, budget in budgets.items()]
-    assert 0 <= max(overruns) < 3 * ANSWER_TOKENS, max(overruns)
+    assert 0 <= max(overruns) <= PROMPT_TOKENS, max(overruns)
     return {
         "outcomes": dict(load.outcomes()), "answers in the outage": answers_in_outage, "envelopes": len(ids), "tokens": sum(used.values()),
-        "budgets spent": sum(it >= 0 for it in overruns), "largest overrun in answers": max(overruns) / ANSWER_TOKENS,
+        "budgets spent": sum(it >= 0 for it in overruns), "largest overrun in tokens": max(overruns),
     }  # fmt: skip
 
 

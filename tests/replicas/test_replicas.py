@@ -7,16 +7,11 @@ import re
 import shutil
 import signal
 import subprocess
-import unittest
 
-from harness import ANSWER_TOKENS, CHECKOUT, POSTGRES, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
+from harness import ANSWER_TOKENS, CHECKOUT, POSTGRES, PROGRAMS, PROMPT_TOKENS, Replica, ServiceTest, accepts, eventually, run_faults, run_rolling_restart
 
 # Concurrent callers of the tests under load.
 CALLERS = 16 if "BIZRA_TEST_LONG" in os.environ else 4
-
-
-def accepts(replica, secret):
-    return replica.request("/api/v1/key", secret)[0] == 200
 
 
 def save_conversation(replica, secret, title, revision=0):
@@ -32,22 +27,10 @@ def spend_all(replica, secret):
     raise AssertionError("the key has no limit")
 
 
-class ServiceTest(unittest.TestCase):
-    def setUp(self):
-        self.service = Service()
-        self.addCleanup(self.service.close)
-        self.postgres = self.service.postgres
-
-    def shared_key(self, replicas, name, **limits):
-        secret = replicas[0].create_key(name, **limits)
-        eventually(lambda: all(accepts(it, secret) for it in replicas))
-        return secret
-
-
 class Keys(ServiceTest):
     def test_key_and_token_changes_reach_all_replicas(self):
         a, b = replicas = self.service.replicas(2)
-        self.assertEqual(a.token, b.token)
+        self.assertEqual([it.request("/api/v1/keys", other.token)[0] for it, other in [(a, b), (b, a)]], [200, 200])
         secret = self.shared_key(replicas, "alice")
         b.owner("/keys/alice/limits", {"models": ["other\0"]})
         eventually(lambda: a.chat(secret)[0] == "MODEL_NOT_ALLOWED")
@@ -59,10 +42,13 @@ class Keys(ServiceTest):
             statuses = pool.map(lambda it: it.request("/api/v1/keys/alice", it.token, {})[0], replicas)
         self.assertEqual(sorted(statuses), [200, 409])
 
-        old = a.token
-        a.owner("/token/rotate", {})
-        eventually(lambda: b.token == a.token != old)
-        self.assertEqual([it.request("/api/v1/keys/eve", old, {})[0] for it in replicas], [401, 401])
+        old, unused_link, link = [a.token, b.token], *(a.owner("/sign-in/link", {"url": "http://a/"})["link"].split("=")[1] for _ in range(2))
+        self.assertEqual([it.request("/api/v1/sign-in", "", {"code": link})[0] for it in (b, a)], [200, 401])
+        self.assertEqual(a.owner("/token/rotate", {}), {"rotated": True})
+        self.assertEqual([it.request("/api/v1/keys", token)[0] for it in replicas for token in [*old, a.token]], [401, 401, 200] * 2)
+        self.assertEqual(b.request("/api/v1/sign-in", "", {"code": unused_link})[0], 401)
+        dump = subprocess.check_output([POSTGRES.with_name("pg_dump"), self.postgres.url()], text=True)
+        self.assertEqual([it for it in [*old, a.token, b.token] if it in dump], [])
 
         secret = self.shared_key(replicas, "bob")
         b.stop()
@@ -71,6 +57,8 @@ class Keys(ServiceTest):
         a.owner("/keys/bob", method="DELETE")
         self.assertFalse(accepts(b.spawn().ready(), secret))
         self.assertFalse(accepts(b, newer))
+        offline = subprocess.run([PROGRAMS / "bizra", "--data-dir", b.stop().data, "token", "rotate"], capture_output=True, text=True)
+        self.assertIn("would stay valid", offline.stderr)
 
     def test_budgets_and_rate_limits_count_all_replicas(self):
         a, b, c = replicas = self.service.replicas(3)
@@ -83,6 +71,18 @@ class Keys(ServiceTest):
         self.assertEqual(spend_all(a, secret), (1, "KEY_RATE_LIMITED"))
         eventually(lambda: c.request("/api/v1/key", secret)[1]["tokens_today"] == ANSWER_TOKENS)
         self.assertEqual(spend_all(c, secret), (0, "KEY_RATE_LIMITED"))
+
+    def test_answers_without_a_limit_overrun_a_budget_by_at_most_one_prompt(self):
+        replicas = self.service.replicas(3)
+        self.engine.seconds = 0.3
+        for name, limits in {"alice": [None] * 6, "bob": [300, None, 450, 20, None, 700]}.items():
+            self.shared_key(replicas, name, tokens_per_day=1500)
+            secret = self.shared_key(replicas, f"{name}:agent", tokens_per_day=1000)
+            with concurrent.futures.ThreadPoolExecutor(6) as pool:
+                codes = pool.map(lambda it, limit: it.chat(secret, fields={"max_tokens": limit})[0], replicas * 2, limits)
+            self.assertLessEqual(set(codes), {"ok", "BUDGET_SPENT"})
+            self.assertEqual(spend_all(replicas[0], secret)[1], "BUDGET_SPENT")
+            self.assertIn(replicas[0].tokens_used()[f"key:{name}/agent"], range(1000, 1001 + PROMPT_TOKENS))
 
     def test_budgets_in_money_count_all_replicas(self):
         # An answer costs a cent. The node can afford 30, and alice 12.
@@ -100,8 +100,7 @@ class Keys(ServiceTest):
 
         with concurrent.futures.ThreadPoolExecutor() as pool:
             by_alice, by_bob = (sum(pool.map(spend, replicas, [it] * 3)) for it in (alice, bob))
-        self.assertIn(by_alice, range(12, 12 + 3))
-        self.assertIn(by_alice + by_bob, range(30, 30 + 3))
+        self.assertEqual((by_alice, by_bob), (12, 18))
         cost = lambda: sum(it.get("cost_nanousd", 0) for it in replicas[0].owner("/usage")["usage"])
         eventually(lambda: cost() == (by_alice + by_bob) * 10_000_000)
 
@@ -140,6 +139,35 @@ class Accounts(ServiceTest):
         b.stop().spawn().ready()
         self.assertEqual([accepts(b, it) for it in (laptop, agent, rotated)], [False, True, True])
 
+    def test_a_replica_with_several_pages_of_accounts_accepts_keys_from_its_first_request(self):
+        replica = Replica(self.service).ready()
+        self.postgres.add_idle_accounts(4000)
+        secret = replica.create_key("zoe")
+        replica.stop().spawn()
+        self.assertEqual(eventually(lambda: replica.request("/api/v1/key", secret)[0]), 200)
+
+    def test_accounts_have_no_limit_and_are_loaded_on_first_use(self):
+        a = Replica(self.service).ready()
+        self.postgres.add_idle_accounts(5000)
+        secret = a.create_key("zoe", tokens_per_day=10 * ANSWER_TOKENS)
+        b = Replica(self.service).ready()
+        self.assertEqual(self.postgres.query("SELECT count(*) FROM bizra.quotas"), "0")
+        self.assertEqual(len(list(b.pages("/keys?limit=2000", "keys", "from"))), 5001)
+        self.assertEqual(a.chat(secret)[0], "ok")
+        a.owner("/keys/zed", {}), a.owner("/keys/zoe:phone", {})
+        gone, kept = a.create_key("zack"), a.create_key("zita")
+        b.stop(), a.owner("/keys/zack", method="DELETE"), b.spawn().ready()
+        eventually(lambda: b.request("/readyz", "")[0] == 200)
+        self.postgres.stop()
+        b.stop().spawn().ready()
+        self.assertEqual([accepts(b, it) for it in (gone, kept, secret)], [False, True, True])
+        # Alone, a node loads them from its store in the same way.
+        b.settings = {"CLUSTER__MAY_LEAVE": "true"}
+        b.stop().spawn().ready().owner("/keys/zita", method="DELETE")
+        added = b.create_key("zora")
+        self.assertEqual([accepts(b, it) for it in (kept, secret, added)], [False, True, True])
+        b.owner("/keys/zed", {}, status=409)
+
     def test_a_database_of_3f3f64db_upgrades_without_loss(self):
         schema = (CHECKOUT / "crates/cluster/migrations/0001_initial.sql").read_text()
         rows = (CHECKOUT / "tests/fixtures/postgres-3f3f64db.sql").read_text()
@@ -152,6 +180,9 @@ class Accounts(ServiceTest):
         statuses = [replica.request(f"/api/v1/pci/envelope/{envelope}", it)[0] for it in (secret, rotated)]
         self.assertEqual(statuses, [401, 200])
         self.assertEqual(replica.chat(rotated)[0], "ok")
+        token = re.search(r"INSERT INTO .*cluster_info.*'([\w-]{43})'", rows)[1]
+        self.assertEqual(replica.request("/api/v1/keys", token)[0], 200)
+        self.assertEqual(self.postgres.query("SELECT count(owner_token) FROM bizra.cluster_info"), "0")
 
 
 class Envelopes(ServiceTest):
@@ -183,20 +214,36 @@ class Envelopes(ServiceTest):
         self.assertEqual(len(list(b.pages("/pci/envelopes/search?limit=100", "matches", "before"))), 263)
 
         self.assertIn("turns 1 to 2 without a gap", self.verify(b.owner(f"/pci/envelope/{first}/conversation"), keys))
-        b.chat(alice, **{"x-session-id": "one"})
-        b.owner(f"/pci/envelope/{first}/conversation", status=409)
+
+    def test_a_conversation_that_several_replicas_answer_is_one_chain(self):
+        a, b, c = replicas = self.service.replicas(3)
+        alice, session = self.shared_key(replicas, "alice"), {"x-session-id": "one"}
+        first = a.chat(alice, **session)[1]
+        with concurrent.futures.ThreadPoolExecutor(6) as pool:
+            list(pool.map(lambda it: it.chat(alice, **session), replicas * 4))
+        # In an outage, a replica goes on from the last turn that it knows.
+        c.chat(alice, **session), self.postgres.stop(), c.chat(alice, **session), self.postgres.start()
+        eventually(lambda: all(it.health() == "healthy" for it in replicas))
+        c.chat(alice, **session), b.chat(alice, **session)
+        turns, keys = a.owner(f"/pci/envelope/{first}/conversation"), a.request("/log/replicas", "")[1]
+        self.assertIn("turns 1 to 17 without a gap", self.verify(turns, keys))
+        self.assertIn("turn 5 is missing", self.verify(turns[:4] + turns[5:], keys))
+        unchecked = subprocess.run([PROGRAMS / "bizra", "envelope", "verify", "-"], input=json.dumps(turns), capture_output=True, text=True)
+        self.assertIn("--signer", unchecked.stdout)
+        self.postgres.stop(), a.chat(alice, **session), self.postgres.start()
+        eventually(lambda: a.request(f"/api/v1/pci/envelope/{first}/conversation", alice)[0] == 409)
 
     def test_an_erasure_reaches_a_replica_that_was_cut_off(self):
         a, b, c = replicas = self.service.replicas(3)
         alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
         c.link.is_up.clear()
         erased, kept = [it.chat(alice)[1] for it in replicas], [b.chat(bob)[1]]
-        save_conversation(c, alice, "earlier")
+        save_conversation(b, alice, "earlier")
+        self.assertEqual(b.request("/api/v1/memory/documents", alice, {"name": ".chats/earlier/a.txt", "text": "earlier"})[0], 200)
         response = a.owner("/pci/envelopes/erase", {"key": "alice"})
         self.assertEqual((response["erased"], len(response["pending_replicas"])), (2, 1))
-        save_conversation(c, alice, "later"), save_conversation(c, alice, "earlier", revision=1)
-        for id in "earlier", "later":
-            self.assertEqual(c.request("/api/v1/memory/documents", alice, {"name": f".chats/{id}/a.txt", "text": id})[0], 200)
+        save_conversation(b, alice, "later")
+        self.assertEqual(b.request("/api/v1/memory/documents", alice, {"name": ".chats/later/a.txt", "text": "later"})[0], 200)
         self.assertIsNone(b.owner(f"/pci/envelope/{erased[1]}")["envelope"])
         kept.append(c.chat(alice)[1])
         c.link.is_up.set()
@@ -215,7 +262,9 @@ class Envelopes(ServiceTest):
         alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
 
         def store_data(replica, secret, phrase):
-            save_conversation(replica, secret, phrase)
+            save_conversation(replica, secret, f"{phrase}{replica.port}")
+            self.assertEqual(replica.request("/api/v1/memory/documents", secret, {"name": "a.txt", "text": phrase})[0], 200)
+            self.assertEqual(replica.request("/api/v1/preferences/set", secret, {"type": "language", "value": "de"})[0], 200)
             self.assertEqual(replica.chat(secret)[0], "ok")
 
         def holders(phrase):
@@ -223,20 +272,24 @@ class Envelopes(ServiceTest):
 
         store_data(a, alice, "swordfish"), store_data(b, alice, "swordfish"), store_data(b, bob, "marlin")
         export = [json.loads(it) for it in a.owner("/accounts/alice/export").splitlines()]
-        self.assertEqual([it["type"] for it in export[3:]], ["conversation", "envelope", "envelope", "request", "end"])
+        self.assertEqual([it["type"] for it in export[3:]], ["conversation"] * 2 + ["document"] + ["envelope"] * 2 + ["request"] * 2 + ["end"])
+        self.assertEqual(len(c.request("/api/v1/memory/documents", alice)[1]["documents"]), 1)
         file_query = "SELECT pg_relation_filenode('bizra.envelopes')"
         old_file = self.postgres.query(file_query)
         c.link.is_up.clear()
         response = a.owner("/accounts/alice", method="DELETE")
         self.assertEqual((response["erased"], len(response["pending_replicas"])), (2, 1))
-        self.assertEqual(holders("swordfish"), [])
+        self.assertEqual(holders("swordfish"), [c])
+        self.assertEqual(self.postgres.query("SELECT DISTINCT left(owner, 3) FROM bizra.items WHERE kind = 'preferences'"), "bob")
         self.assertNotEqual(self.postgres.query(file_query), old_file)
 
-        store_data(c, alice, "swordfish")
+        self.assertEqual(c.chat(alice)[0], "ok")
         c.link.is_up.set()
         eventually(lambda: self.postgres.query("SELECT count(*) FROM bizra.envelopes") == "4")
         self.assertEqual((holders("swordfish"), holders("marlin"), accepts(c, alice)), ([], [b], False))
         self.assertEqual(self.postgres.query("SELECT account FROM bizra.envelopes WHERE body IS NOT NULL"), "key:bob")
+        owners = "SELECT left(owner, 7) FROM bizra.items WHERE kind <> 'preferences' UNION SELECT left(owner, 7) FROM bizra.requests"
+        self.assertEqual(self.postgres.query(owners), "key:bob")
 
     def test_retention_reaches_the_envelopes_of_a_removed_replica(self):
         a = Replica(self.service).ready()
@@ -269,7 +322,7 @@ class Joining(ServiceTest):
         self.assert_refused(a.spawn(), "cluster.may_leave")
         self.assert_refused(rival.stop().spawn(), "different API keys named alice")
         b, copy = Replica(self.service).ready(), Replica(self.service, copy_of=a).ready()
-        self.assertEqual(b.token, token)
+        self.assertEqual(b.request("/api/v1/keys", token)[0], 200)
         self.assertEqual(b.request(f"/api/v1/pci/envelope/{id}", secret)[0], 200)
         self.assertEqual(spend_all(copy, secret), (4, "BUDGET_SPENT"))
         copy.stop()
@@ -288,6 +341,25 @@ class Joining(ServiceTest):
             path.write_bytes(content)
         self.assert_refused(a.spawn(), "cloned or rolled back")
 
+    def test_a_copy_from_before_joining_revives_no_token(self):
+        a = Replica(self.service, CLUSTER__POSTGRES_URL="").ready().stop()
+        copy, old = Replica(self.service, copy_of=a, CLUSTER__POSTGRES_URL="").ready().stop(), a.token
+        a.settings = copy.settings = {"CLUSTER__POSTGRES_URL": self.postgres.url()}
+        a.spawn().ready().owner("/token/rotate", {})
+        self.assertEqual([it.request("/api/v1/keys", old)[0] for it in (copy.spawn().ready(), a)], [401, 401])
+
+    def test_doctor_tests_the_database_without_changing_it(self):
+        def database_checks(url):
+            command = [PROGRAMS / "bizra", "--data-dir", self.service.root / "new", "doctor", "--json"]
+            output = subprocess.run(command, env={"BIZRA_CLUSTER__POSTGRES_URL": url}, capture_output=True, text=True).stdout
+            return [f"{it['state']}: {it['text']}" for it in json.loads(output)["checks"] if it["check"] == "database"]
+
+        self.assertRegex("\n".join(database_checks(self.postgres.url())), r"^ok: PostgreSQL \d+, empty\nwarn: no synchronous standby")
+        self.assertRegex(database_checks(self.postgres.url().replace("hunter2", "wrong"))[0], "^fail: password")
+        self.postgres.query("CREATE ROLE reader LOGIN PASSWORD 'hunter2'")
+        self.assertRegex(database_checks(self.postgres.url().replace("//bizra", "//reader"))[0], "^fail: the role may not")
+        self.assertEqual(self.postgres.query("SELECT to_regnamespace('bizra')"), "")
+
     def test_tls_verifies_the_server(self):
         url, file = self.postgres.url() + "?sslmode=verify-full", self.service.root / "url"
         self.assert_refused(Replica(self.service, CLUSTER__POSTGRES_URL=url), "cluster.postgres_ca_file")
@@ -303,19 +375,66 @@ class Faults(ServiceTest):
     def test_a_replica_restarts_and_answers_within_its_lease_during_an_outage(self):
         a = Replica(self.service).ready()
         secret = a.create_key("alice", tokens_per_day=20 * ANSWER_TOKENS)
+        self.assertEqual(a.chat(secret)[0], "ok")
         # This takes two syncs, after which the first key's lease is on disk.
         unlimited = a.create_key("bob")
         self.postgres.stop()
         a.stop(signal.SIGKILL).spawn().ready()
         self.assertEqual((a.health(), a.request("/readyz", "")[0]), ("degraded", 200))
-        self.assertEqual(spend_all(a, secret), (10, "CLUSTER_UNAVAILABLE"))
+        answers, code = spend_all(a, secret)
+        self.assertEqual((answers in range(8, 11), code), (True, "CLUSTER_UNAVAILABLE"))
         self.assertEqual(a.chat(unlimited)[0], "ok")
         for path in "/keys/eve", "/token/rotate":
             self.assertIn("PostgreSQL", a.owner(path, {}, status=503)["error"])
         self.postgres.start()
         eventually(lambda: a.health() == "healthy")
-        self.assertEqual(spend_all(a, secret), (10, "BUDGET_SPENT"))
-        eventually(lambda: a.tokens_used() == {"key:alice": 20 * ANSWER_TOKENS, "key:bob": ANSWER_TOKENS})
+        self.assertEqual(spend_all(a, secret)[1], "BUDGET_SPENT")
+        used = a.tokens_used()
+        self.assertEqual((used["key:alice"] - 20 * ANSWER_TOKENS in range(PROMPT_TOKENS + 1), used["key:bob"]), (True, ANSWER_TOKENS))
+
+    def test_a_cut_off_replica_stops_after_its_grace_period(self):
+        a, stopped = self.service.replicas(2)
+        cut_off = Replica(self.service, CLUSTER__GRACE_SECONDS="8").ready()
+        alice, bob = (self.shared_key([a, stopped, cut_off], it) for it in ("alice", "bob"))
+        stopped.stop(), cut_off.link.is_up.clear(), stopped.link.is_up.clear()
+        self.assertTrue(accepts(cut_off, alice))
+        self.assertEqual(len(a.owner("/keys/alice", method="DELETE")["pending_replicas"]), 1)
+        stopped.spawn().ready()
+        eventually(lambda: cut_off.request("/readyz", "")[0] == 503)
+        for it in stopped, cut_off:
+            self.assertEqual([it.chat(key)[0] for key in (alice, bob)], ["CLUSTER_UNAVAILABLE"] * 2)
+            self.assertEqual(it.request("/api/v1/keys", a.token, **{"x-forwarded-for": "192.0.2.1"})[0], 503)
+            it.link.is_up.set()
+            eventually(lambda: (accepts(it, alice), it.chat(bob)[0], it.request("/readyz", "")[0]) == (False, "ok", 200))
+
+    def test_a_key_that_was_revoked_on_a_cut_off_replica_cannot_escape_by_rotation(self):
+        a, b = replicas = self.service.replicas(2)
+        stolen = self.shared_key(replicas, "alice")
+        a.link.is_up.clear()
+        eventually(lambda: a.health() == "degraded")
+        a.owner("/keys/alice", method="DELETE"), a.stop(signal.SIGKILL)
+        rotated = b.request("/api/v1/keys/alice:default/rotate", stolen, {})[1]["secret"]
+        a.link.is_up.set()
+        self.assertFalse(accepts(a.spawn().ready(), rotated))
+        eventually(lambda: not accepts(b, rotated))
+
+    def test_the_shipped_proxy_keeps_a_key_on_one_replica_and_sends_no_request_twice(self):
+        replicas = self.service.replicas(3)
+        proxy = self.service.balancer(replicas, method=None)
+        node_of = lambda secret, **headers: proxy.request("/v1/chat/completions", secret, body, **headers)[1]["bizra"]["envelope"]["sender"]
+        body = {"model": "m", "messages": [{"role": "user", "content": "Why?"}], "max_tokens": 9}
+        keys = [self.shared_key(replicas, f"k{it}") for it in range(20)]
+        nodes = [{node_of(it), node_of(it, **{"x-api-key": it}), node_of("a provider's", **{"x-api-key": it})} for it in keys]
+        self.assertEqual(({len(it) for it in nodes}, len(set.union(*nodes)) > 1), ({1}, True))
+
+        self.engine.requests.clear(), self.engine.may_finish.clear()
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            response = pool.submit(proxy.request, "/v1/chat/completions", keys[0], body)
+            eventually(lambda: self.engine.requests)
+            sender = lambda it: it.owner("/pci/envelope/create", {"payload": 1})["sender"]
+            next(it for it in replicas if sender(it) in nodes[0]).stop(signal.SIGKILL)
+            self.engine.may_finish.set()
+        self.assertEqual((response.result()[0], len(self.engine.requests)), (502, 1))
 
     def test_a_lost_database_is_restored_or_refilled_only_on_request(self):
         a = Replica(self.service).ready()
@@ -340,14 +459,13 @@ class Faults(ServiceTest):
     def test_a_failover_undoes_no_revocation_rotation_or_erasure(self):
         a, b, late = replicas = self.service.replicas(3)
         alice, bob, carol, dan = (self.shared_key(replicas, it) for it in ("alice", "bob", "carol", "dan"))
-        old_token, erased = a.token, [a.chat(bob)[1], late.chat(bob)[1], a.chat(dan)[1]]
+        old_token, erased = late.token, [a.chat(bob)[1], late.chat(bob)[1], a.chat(dan)[1]]
         eventually(lambda: self.postgres.query("SELECT count(body) FROM bizra.envelopes") == "3")
         late.stop()
         self.postgres.copy_to_standby()
         a.owner("/keys/alice", method="DELETE"), a.owner("/keys/carol/limits", {"models": ["other"]})
         a.owner("/pci/envelopes/erase", {"key": "bob"}), a.owner("/accounts/dan", method="DELETE"), a.owner("/token/rotate", {})
         kept, new_dan = a.chat(bob)[1], a.create_key("dan")
-        eventually(lambda: b.token == a.token)
         a.stop(), b.stop()
         self.postgres.fail_over()
         # The replica that missed it all comes first, and goes on as if nothing had happened.
@@ -366,6 +484,13 @@ class Faults(ServiceTest):
         self.assertEqual(self.postgres.query("SELECT count(body) FROM bizra.envelopes WHERE account <> 'key:carol'"), "1")
         self.assertIn("has applied them again: the rotation of the token, an erasure", a.log.read_text())
         self.assertNotIn("applied them again", b.log.read_text())
+
+    def test_a_replica_whose_start_the_standby_has_missed_is_named(self):
+        a, b = self.service.replicas(2)
+        alice = self.shared_key([a, b], "alice")
+        b.stop(), self.postgres.copy_to_standby(), b.spawn().ready().link.is_up.clear(), self.postgres.fail_over()
+        eventually(lambda: a.request("/api/v1/usage", a.token)[0] == 200)
+        self.assertEqual((len(a.owner("/keys/alice", method="DELETE")["pending_replicas"]), accepts(b, alice)), (1, True))
 
     def test_a_revocation_needs_no_database_and_names_who_has_not_confirmed_it(self):
         a, b, c = replicas = self.service.replicas(3)

@@ -36,6 +36,8 @@ pub(crate) enum Source {
     Hub(&'static [&'static str]),
     /// The VCR cassettes in the source distributions of these PyPI packages.
     Cassettes(&'static [&'static str]),
+    /// A program that conda-forge lacks: the machine's own, or else Debian's package of the same name.
+    Debian(&'static str),
     /// Headless Chromium, as the executable `chromium`.
     Browser,
 }
@@ -88,7 +90,7 @@ pub(crate) const REPLICAS: Tool = Tool {
 };
 
 /// The tools of `cargo xtask test`.
-pub(crate) const DEFAULT: [Tool; 13] = [
+pub(crate) const DEFAULT: [Tool; 14] = [
     CLIENTS,
     PYTHON,
     SHELL,
@@ -97,6 +99,7 @@ pub(crate) const DEFAULT: [Tool; 13] = [
     GGUF,
     OLLAMA,
     REPLICAS,
+    Tool { name: "pgbouncer", suite: "PgBouncer", source: Source::Debian("pgbouncer") },
     Tool { name: "browser", suite: "the web UI", source: Source::Browser },
     Tool {
         name: "hub",
@@ -162,6 +165,7 @@ impl Tool {
             Source::Conda(packages) => (Some(INSTALLER), "conda", packages.to_vec()),
             Source::Hub(repositories) => (Some(INSTALLER), "hub", repositories.to_vec()),
             Source::Cassettes(packages) => (None, "cassettes", packages.to_vec()),
+            Source::Debian(name) => (None, "debian", vec![*name]),
             Source::Browser => (Some(CLIENTS), "browser", Vec::new()),
         };
         let python = interpreter.map_or(Ok("python3".into()), |it| it.program("python"))?;

@@ -26,7 +26,8 @@ pub struct ApiKeyStatus {
     /// Keys of the account, at most 32; empty if all are revoked.
     #[serde(default)]
     pub keys: Vec<LabeledKeyStatus>,
-    /// After a revocation, the replicas that have not confirmed it. They accept the key until they reach the database.
+    /// After a revocation, the replicas that have not confirmed it. They accept the key until they reach the database or their
+    /// grace period ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_replicas: Vec<String>,
 }
@@ -219,8 +220,12 @@ pub struct MemberBalance {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = KeyList, examples(json!({ "keys": [] })))]
 pub struct ApiKeyList {
-    /// Accounts with their keys, at most 4,096.
+    /// Accounts with their keys, by name.
     pub keys: Vec<ApiKeyStatus>,
+    /// Value of `from` for the next page; omitted on the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub next: Option<String>,
 }
 
 /// Tokens of inference that this node and each other federation member have served for each other.

@@ -35,18 +35,18 @@ pub struct ConversationSummaryList {
 }
 
 /// Request to stop, resume or limit a conversation. An omitted field keeps its value.
-#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({ "is_stopped": true })))]
 pub struct ConversationChangeRequest {
     /// True cancels its running requests and refuses further ones.
     pub is_stopped: Option<bool>,
     /// Prompt and completion tokens, counted from its start, after which it gets no further turn; null for no limit.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>, maximum = 1_000_000_000_000_u64)]
     pub tokens_max: Option<Option<u64>>,
     /// The same for its cost at providers, in US dollars.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<f64>, minimum = 0, maximum = 1_000_000)]
     pub usd_max: Option<Option<Usd>>,
 }

@@ -9,4 +9,7 @@ use utoipa::ToSchema;
 pub struct RotateTokenResponse {
     /// Confirms that the token was replaced; always true.
     pub rotated: bool,
+    /// Replicas that have not confirmed it, and accept the old tokens until they reach the database or their grace period ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_replicas: Vec<String>,
 }

@@ -6,7 +6,6 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use bizra_domain::passphrase::Passphrase;
-use bizra_os::clock;
 use bizra_os::machine::available_disk_bytes;
 use bizra_proof::audit::{ANCHOR_NAME, ARCHIVE_PREFIX, FILE_NAME};
 use bizra_store::keystore::{Keystore, encrypted_file};
@@ -245,12 +244,14 @@ pub(super) async fn restore(
         store.acknowledge_restored_copy().await?;
     }
     let owner = store.owner_node_id()?.map(|owner| owner.to_hex());
-    let registry = store.load_api_key_registry(clock::now_ms())?;
-    let suspended = registry.accounts().flat_map(|account| {
-        account.keys.iter().filter(|key| key.is_suspended).map(|key| match account.keys.len() {
-            1 => account.name.clone(),
-            _ => format!("{}:{}", account.name, key.label),
-        })
+    let (accounts, revoked) = (store.list_accounts("", usize::MAX)?, store.revoked_keys()?);
+    let suspended = accounts.iter().flat_map(|account| {
+        account.keys.iter().filter(|key| key.is_suspended && !revoked.contains(&key.digest)).map(
+            |key| match account.keys.len() {
+                1 => account.name.clone(),
+                _ => format!("{}:{}", account.name, key.label),
+            },
+        )
     });
     let suspended: Vec<_> = suspended.collect();
     if !suspended.is_empty() && !output.is_json {

@@ -21,6 +21,7 @@ use crate::commands::CommandOutputStreams;
 use crate::show;
 
 mod checks;
+mod database;
 mod models;
 mod network;
 mod servers;
@@ -136,6 +137,7 @@ pub(super) async fn run(
             findings.extend(checks::check_data_files(&config));
             let (node_findings, pid) = checks::check_running_node(&config, target).await;
             findings.extend(node_findings);
+            findings.extend(database::check_database(&config.cluster).await);
             findings.push(checks::check_open_file_limit(&config, pid));
             findings.push(models::check_embedding_model(&config.embedding).await);
             let servers = servers::probe_model_servers(&config.inference).await;

@@ -241,7 +241,7 @@ pub(crate) fn verify(
         verified.push(entry);
     }
     if turns.is_some() && report.is_valid() {
-        match verify_conversation_chain(&verified) {
+        match verify_conversation_chain(&verified, expectations.signer.is_some()) {
             Ok(()) => report.record_pass(
                 "conversation",
                 Some(format!("turns 1 to {} without a gap; later turns may exist", verified.len())),

@@ -236,7 +236,16 @@ pub(super) async fn run_api_keys_command(
     let client = &target.client()?;
     match command {
         KeysCommand::List => {
-            output.print_response(client, &client.get(&["keys"]).await?, format_key_list)
+            let (mut keys, mut query) = (Vec::new(), Vec::new());
+            loop {
+                let page = client.get_with_query(&["keys"], &query).await?;
+                keys.extend(page["keys"].as_array().into_iter().flatten().cloned());
+                match page["next"].as_str() {
+                    Some(next) => query = vec![("from", next.to_owned())],
+                    None if query.is_empty() => return output.print_response(client, &page, format_key_list),
+                    None => return output.print_response(client, &json!({ "keys": keys }), format_key_list),
+                }
+            }
         }
         KeysCommand::Create { name, limits, member } => {
             let mut limits = limits.into_json(client, output).await?;
@@ -304,7 +313,7 @@ pub(super) async fn run_api_keys_command(
                 if !pending.is_empty() {
                     return format!(
                         "{name} is revoked on this replica. These have not confirmed it: {}.\n\
-                         They accept the key until they reach PostgreSQL. To end that sooner, revoke it on each.\n",
+                         They accept the key until they reach PostgreSQL or their grace period ends. To end that sooner, revoke it on each.\n",
                         printable::escape_line(&pending)
                     );
                 }
@@ -321,7 +330,8 @@ pub(super) async fn run_api_keys_command(
 
 /// Returns an account as raw JSON, which preserves fields that only a newer node knows.
 pub(super) async fn find_account(client: &NodeClient, name: &str) -> Result<Value, CliError> {
-    let response = client.get(&["keys"]).await?;
+    let query = [("from", name.to_owned()), ("limit", "1".to_owned())];
+    let response = client.get_with_query(&["keys"], &query).await?;
     let account = response["keys"].as_array().into_iter().flatten().find(|it| it["name"] == name);
     account.cloned().ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
 }

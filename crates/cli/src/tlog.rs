@@ -50,11 +50,13 @@ pub(super) async fn check_log_consistency(
         SignedCheckpoint::parse_and_verify(&get_text(client, "log/checkpoint").await?, &key);
     let current = current.map_err(|error| match saved {
         Some(_) => file_error(
-            "this node's transparency log is not signed by the saved key. Use a separate file for each node; after a change of \
+            "this node's transparency log is not signed by the saved key. Use a separate file and URL for each node or replica; after a change of \
              identity, pass the new key with --log-key"
                 .to_owned(),
         ),
-        None => protocol_error(&error),
+        None => protocol_error(&format!(
+            "{error}; behind a load balancer, use the URL of one replica, since each has its own log"
+        )),
     })?;
     let is_consistent = match &saved {
         Some(saved) => verify_consistency(client, saved, &current).await?,

@@ -2,7 +2,7 @@
 //! rewrites the token file.
 
 use bizra_store::lock::{DirLock, LockError};
-use bizra_store::token_file;
+use bizra_store::{Store, token_file};
 use bizra_terminal::error::CliError;
 use serde_json::json;
 
@@ -26,8 +26,11 @@ pub(super) async fn run_token_command(
     };
     let data_dir = target.config()?.node.data_dir;
     let request = async { target.client()?.post(&["token", "rotate"], &json!({})).await };
+    let mut pending = Vec::new();
     match request.await {
-        Ok(_) => {}
+        Ok(response) => {
+            pending.extend(response["pending_replicas"].as_array().into_iter().flatten().cloned())
+        }
         Err(connection_error @ (CliError::Unreachable { .. } | CliError::NotRunning(_))) => {
             // The local token file does not belong to a node given by `--url`.
             if target.url.is_some() || !data_dir.is_dir() {
@@ -35,13 +38,29 @@ pub(super) async fn run_token_command(
             }
             let _lock = DirLock::acquire(&data_dir)
                 .map_err(|lock| lock_error_to_cli_error(lock, connection_error))?;
+            if data_dir.join("node.redb").exists()
+                && Store::open(&data_dir, 0)
+                    .is_ok_and(|it| it.cluster_membership().is_ok_and(|it| it.is_some()))
+            {
+                let text = "the old token would stay valid on the other replicas; run this on one that is running";
+                return Err(CliError::Usage(text.to_owned()));
+            }
             token_file::generate_and_store_token(&data_dir)
                 .map_err(|error| CliError::Token(error.into()))?;
         }
         Err(error) => return Err(error),
     }
     let file = data_dir.join(token_file::FILE_NAME);
-    let response = json!({ "rotated": true, "file": file.display().to_string() });
+    let mut response = json!({ "rotated": true, "file": file.display().to_string() });
+    if !pending.is_empty() {
+        let names = Vec::from_iter(pending.iter().filter_map(|it| it.as_str())).join(", ");
+        writeln!(
+            output.errors,
+            "These replicas accept the old token until they reach PostgreSQL or their grace period ends: {}",
+            bizra_terminal::printable::escape_line(&names)
+        )?;
+        response["pending_replicas"] = pending.into();
+    }
     output.print(&response, |_| {
         "the old token is no longer valid; `bizra token` prints the new one\n".to_owned()
     })

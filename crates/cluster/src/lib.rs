@@ -1,5 +1,5 @@
-//! The state that replicas of one cluster share in PostgreSQL: API keys, the owner's token, budget leases, usage, and an
-//! archive of every replica's envelopes and transparency log. The schema is in `migrations`.
+//! The state that replicas of one cluster share in PostgreSQL: accounts and their data, hashes of the owner's tokens,
+//! budget leases, usage, and an archive of every replica's envelopes and transparency log. The schema is in `migrations`.
 //!
 //! # Example
 //!
@@ -20,7 +20,15 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
 mod connection;
+mod conversations;
+mod database;
+pub mod documents;
+pub mod items;
 mod operations;
+mod preferences;
 pub mod protocol;
 
-pub use connection::{ConnectionSettings, DatabaseConnection, DatabaseError, NotificationChannel};
+pub use connection::{
+    ConnectionSettings, DatabaseConnection, DatabaseError, NotificationChannel, ServerStatus,
+};
+pub use database::Database;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use bizra_domain::ledger::{ApiKeyManagementError, LedgerEntry};
+use bizra_domain::ledger::{AccountUpdate, ApiKeyManagementError, LedgerEntry};
 use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary};
 use bizra_proof::identity::IdentityInfo;
@@ -14,14 +14,15 @@ use serde_json::json;
 
 use crate::connection::{SHORT_TIMEOUT, TABLE_TIMEOUT};
 use crate::protocol::{
-    ApiKeyRow, Bytea, EnvelopeRow, ErasureSelection, OwnerToken, PruneRequest, RegisterRequest,
-    RegisterResponse, ReplicaRow, SigningKeyRow, SyncRequest, SyncResponse, TileRow, UploadRequest,
-    UploadResponse, WriteBackRequest, replace_nul,
+    AccountRow, ApiKeyRow, Bytea, EnvelopeRow, Erasure, ErasureSelection, Order, OwnerTokens,
+    PruneRequest, RegisterRequest, RegisterResponse, ReplicaRow, RequestRows, SigningKeyRow,
+    SyncRequest, SyncResponse, TileRow, UploadRequest, UploadResponse, WriteBackRequest,
+    replace_nul,
 };
-use crate::{DatabaseConnection, DatabaseError};
+use crate::{Database, DatabaseConnection, DatabaseError};
 
 /// Timeout for calls that read or write thousands of rows.
-const BULK_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const BULK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Compressed bytes after which a scan of envelopes stops.
 const SCAN_BYTES_MAX: usize = 2 << 20;
@@ -32,7 +33,12 @@ impl DatabaseConnection {
         &self,
         request: &RegisterRequest<'_>,
     ) -> Result<RegisterResponse, DatabaseError> {
-        self.call("register", request, BULK_TIMEOUT).await
+        self.call(
+            "register",
+            request,
+            if request.keys.is_empty() { BULK_TIMEOUT } else { TABLE_TIMEOUT },
+        )
+        .await
     }
 
     /// Reports spending, changes leases, and returns what other replicas have changed.
@@ -62,9 +68,35 @@ impl DatabaseConnection {
         })
     }
 
-    /// Replaces the owner's token.
-    pub async fn put_token(&self, token: &OwnerToken) -> Result<(), DatabaseError> {
-        self.call("put_token", token, SHORT_TIMEOUT).await
+    /// Lists up to `limit` accounts whose names come after `after`, by name.
+    pub async fn scan_accounts(
+        &self,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<AccountUpdate>, DatabaseError> {
+        let rows: Vec<AccountRow> = self
+            .call("scan_accounts", &json!({ "after": after, "limit": limit }), SHORT_TIMEOUT)
+            .await?;
+        Ok(rows.into_iter().map(|it| it.0).collect())
+    }
+
+    /// Stores those of `accounts` that the database has never had, unless their name is taken. Returns the state of each.
+    pub async fn import_accounts(
+        &self,
+        accounts: &[ApiKeyRow],
+    ) -> Result<Vec<AccountUpdate>, DatabaseError> {
+        let rows: Vec<AccountRow> = self.call("import_accounts", &accounts, BULK_TIMEOUT).await?;
+        Ok(rows.into_iter().map(|it| it.0).collect())
+    }
+
+    /// Revokes all tokens of the owner.
+    pub async fn revoke_tokens(&self) -> Result<(), DatabaseError> {
+        self.call("put_token", &(), SHORT_TIMEOUT).await
+    }
+
+    /// Adds tokens to those of their version, unless there is a later one.
+    pub async fn add_tokens(&self, tokens: &OwnerTokens) -> Result<(), DatabaseError> {
+        self.call::<bool>("add_tokens", tokens, SHORT_TIMEOUT).await.map(drop)
     }
 
     /// Applies those changes again that the database lacks, and returns a description of each. Idempotent.
@@ -104,9 +136,29 @@ impl DatabaseConnection {
         self.call("erase", selection, TABLE_TIMEOUT).await
     }
 
-    /// Deletes expired leases and usage, and the content of up to 100,000 expired envelopes.
+    /// Deletes expired leases, usage, conversations, records and responses, and the content of up to 100,000 expired envelopes.
     pub async fn prune(&self, request: &PruneRequest<'_>) -> Result<(), DatabaseError> {
-        self.call("prune", request, BULK_TIMEOUT).await
+        self.call::<()>("prune", request, BULK_TIMEOUT).await?;
+        self.call("prune_items", request, BULK_TIMEOUT).await
+    }
+
+    /// Lists the records of one owner or of all: those of `limit` requests that ended before `before` and contain all `parts`,
+    /// with any that ended at the same time as the last. Without `before`, also the running ones.
+    pub async fn list_requests(
+        &self,
+        owner: Option<&str>,
+        parts: &[String],
+        before: Option<u64>,
+        limit: usize,
+    ) -> Result<RequestRows, DatabaseError> {
+        let before = before.map(|it| it.min(i64::MAX.cast_unsigned()));
+        let request = json!({ "owner": owner, "parts": parts, "before": before, "limit": limit });
+        self.call("list_requests", &request, BULK_TIMEOUT).await
+    }
+
+    /// Passes `order` to the live replicas.
+    pub async fn send_order(&self, order: &Order) -> Result<(), DatabaseError> {
+        self.call("send_order", order, BULK_TIMEOUT).await
     }
 
     /// Returns the daily usage of one account, or of all, summed over the replicas.
@@ -203,5 +255,30 @@ impl DatabaseConnection {
         let rows: Vec<(u64, EnvelopeRow)> =
             self.call("scan_envelopes", &request, BULK_TIMEOUT).await?;
         Ok(rows.into_iter().map(|(position, row)| (position, row.into())).collect())
+    }
+}
+
+impl Database {
+    /// Returns whether the data that `replica` had of its own was imported before. If `is_done`, records that it now is.
+    pub async fn mark_import(&self, replica: &str, is_done: bool) -> Result<bool, DatabaseError> {
+        self.call("mark_import", &json!({ "replica": replica, "is_done": is_done }), SHORT_TIMEOUT)
+            .await
+    }
+
+    /// Deletes the data that `erasure` covers besides envelopes, and that existed when it was requested. Idempotent.
+    pub async fn erase_account_data(&self, erasure: &Erasure) -> Result<(), DatabaseError> {
+        let (envelopes, subject) = match &erasure.selection {
+            ErasureSelection::Ids(ids) => {
+                (ids.iter().map(|it| EnvelopeId(it.0).to_string()).collect(), None)
+            }
+            ErasureSelection::RemovedAccount(removed) => (Vec::new(), removed.preference_subject()),
+            ErasureSelection::Account(_) | ErasureSelection::All => (Vec::new(), None),
+        };
+        let request = json!({
+            "selection": erasure.selection, "requested_us": erasure.requested_us, "envelopes": envelopes,
+            "preference_subject": subject.as_ref().map(|it| it.as_str()),
+        });
+        self.call::<()>("erase_items", &request, TABLE_TIMEOUT).await?;
+        self.clear_erased_answers(&envelopes).await
     }
 }

@@ -1,10 +1,11 @@
 //! Arguments and results of the schema's SQL functions.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
-use bizra_domain::ledger::{Account, ApiKey, LedgerEntry, QuotaUpdate, ReplicaUsageReport};
+use bizra_domain::ledger::{
+    Account, AccountUpdate, ApiKey, LedgerEntry, QuotaUpdate, ReplicaUsageReport,
+};
 use bizra_domain::personal_data::RemovedAccount;
 use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::digest::Digest;
@@ -17,6 +18,8 @@ use bizra_proof::tlog::{Hash, Tile};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
+
+use crate::items::{Deletion, SecretsWrite};
 
 /// Bytes in PostgreSQL's text format: `\x` and hex digits.
 #[derive(Clone, Debug)]
@@ -39,14 +42,13 @@ impl<'de, T: TryFrom<Vec<u8>>> Deserialize<'de> for Bytea<T> {
     }
 }
 
-/// The owner's bearer token. Redacted in `Debug` output.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnerToken(pub String);
-
-impl fmt::Debug for OwnerToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OwnerToken")
-    }
+/// The tokens that are valid for the owner.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnerTokens {
+    /// Increases with each rotation.
+    pub version: u64,
+    /// SHA-256 of each replica's token, in hex.
+    pub hashes: Vec<String>,
 }
 
 /// Row of the `api_keys` table, which holds one account with all its keys.
@@ -89,11 +91,13 @@ pub struct RegisterRequest<'a> {
     pub name: String,
     /// Id of the cluster that the replica belonged to so far.
     pub cluster: Option<&'a str>,
+    /// Time for which it accepts keys without the database, in seconds; `None` for no limit.
+    pub grace_seconds: Option<u64>,
     /// Whether the database may be that of another cluster.
     pub is_joining: bool,
-    /// The replica's token, which becomes the cluster's if the database is empty.
-    pub owner_token: OwnerToken,
-    /// The replica's API keys; those that the database has never had are imported.
+    /// Hash of the node's token, which becomes valid on all replicas if it joins before any rotation.
+    pub token_hash: String,
+    /// The accounts of a node that joins; those that the database has never had are imported.
     pub keys: Vec<ApiKeyRow>,
     /// Id of the node's oldest envelope, sent when it first joins. Used to detect a data directory copied from another
     /// replica.
@@ -107,6 +111,10 @@ pub struct RegisterResponse {
     pub cluster: String,
     /// Fencing token, valid until the replica registers again.
     pub epoch: u64,
+    /// Number of changes to accounts and tokens.
+    pub revision: u64,
+    /// The owner's tokens.
+    pub tokens: OwnerTokens,
     /// Id of the latest erasure that the replica has confirmed, or that came before it joined.
     pub last_erasure: u64,
 }
@@ -114,7 +122,7 @@ pub struct RegisterResponse {
 /// Position up to which a replica knows the shared state. The default requests all of it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SyncCursor {
-    /// Number of changes to API keys.
+    /// Number of changes to accounts and tokens.
     pub revision: u64,
     /// Ids of the live replicas.
     pub live: Vec<String>,
@@ -140,8 +148,8 @@ pub struct SyncRequest<'a> {
     /// Whether leases may shrink. Set once the replica has persisted the smaller leases, so that a restart cannot
     /// revive the old ones.
     pub may_release: bool,
-    /// Whether to make all replicas sync now, so that they release budget for a waiting request.
-    pub is_urgent: bool,
+    /// Maximum number of changed accounts in the response.
+    pub accounts_max: usize,
     /// Whether the replica is shutting down and releases all leases.
     pub is_stopping: bool,
     /// Whether the stopping replica has also uploaded everything, so that its data directory may be deleted.
@@ -153,35 +161,32 @@ pub struct SyncRequest<'a> {
 pub struct SyncResponse {
     /// Cursor for the next request.
     pub cursor: SyncCursor,
-    /// Current token of the cluster.
-    pub owner_token: OwnerToken,
-    /// Number of its rotations.
+    /// [Version](OwnerTokens::version) of the owner's tokens.
     pub token_version: u64,
-    /// Changed accounts by id, with `None` for a removed one. If the request's cursor was at revision 0, lists every
-    /// account.
-    #[serde(deserialize_with = "deserialize_keys")]
-    pub keys: Vec<(Digest, Option<Account>)>,
+    /// Their hashes, if they may have changed.
+    pub token_hashes: Option<Vec<String>>,
+    /// Changed accounts, in the order of their changes.
+    pub accounts: Vec<AccountRow>,
     /// Changed leases and totals.
     pub updates: Vec<QuotaUpdate>,
 }
 
-fn deserialize_keys<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Vec<(Digest, Option<Account>)>, D::Error> {
-    let parse = |(digest, record): (Digest, Option<String>)| {
-        record.as_deref().map(parse_account).transpose().map(|key| (digest, key))
-    };
-    Vec::deserialize(deserializer)?
-        .into_iter()
-        .map(parse)
-        .collect::<Result<_, _>>()
-        .map_err(D::Error::custom)
+/// An account as the database returns it: name, id and record.
+#[derive(Debug)]
+pub struct AccountRow(pub AccountUpdate);
+
+impl<'de> Deserialize<'de> for AccountRow {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (name, id, record) = <(String, Digest, Option<String>)>::deserialize(deserializer)?;
+        let account = record.as_deref().map(parse_account).transpose().map_err(D::Error::custom)?;
+        Ok(Self(AccountUpdate { name, id, account }))
+    }
 }
 
 /// Parses an account's record. An account with a limit from a later release is suspended on this replica, which cannot
 /// enforce it.
 fn parse_account(record: &str) -> serde_json::Result<Account> {
-    serde_json::from_str(record).or_else(|_| {
+    Account::from_json(record.as_bytes()).or_else(|_| {
         let mut record: Value = serde_json::from_str(record)?;
         let Some(fields) = record.as_object_mut() else { return serde_json::from_value(record) };
         let member = fields.get("terms").map(|limits| limits["member"].clone());
@@ -215,6 +220,68 @@ pub struct UploadRequest {
     pub segment: Option<LogSegmentUpload>,
     /// Whether the replica had nothing more to upload.
     pub is_complete: bool,
+    /// Records of requests. The running ones replace those of the last upload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub records: Option<RequestRows>,
+}
+
+/// Records of inference requests.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RequestRows {
+    /// Those that have not ended.
+    pub running: Vec<RequestRow>,
+    /// The others.
+    pub ended: Vec<RequestRow>,
+}
+
+/// Row of the `requests` table.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RequestRow {
+    /// End of the request in Unix microseconds, unique for its replica; 0 while it runs.
+    pub sequence: u64,
+    /// Storage id of its account.
+    pub owner: String,
+    /// The record as JSON text, because `jsonb` rejects NUL characters.
+    pub record: String,
+}
+
+/// Order to all live replicas about their requests.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Order {
+    /// Storage id of the account that gives it; `None` for the node's owner.
+    pub caller: Option<String>,
+    /// Id of the requests or the conversation.
+    pub id: String,
+    /// The action.
+    pub action: OrderAction,
+}
+
+/// Action of an [`Order`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OrderAction {
+    /// Cancel the running requests of the account with this name.
+    Cancel(String),
+    /// Stop, resume or limit the conversation, as this body of the HTTP request says.
+    ChangeConversation(serde_json::Value),
+}
+
+/// Part of a resumable response.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StreamPart {
+    /// Random id, which differs between responses with the same name.
+    pub recording: String,
+    /// Status and headers, once they are known.
+    pub head: Option<String>,
+    /// Id of the answer's envelope, by which it is erased.
+    pub envelope: Option<String>,
+    /// Position of `bytes` in the body.
+    pub start: usize,
+    /// Part of the body.
+    #[serde(skip)]
+    pub bytes: Vec<u8>,
+    /// Whether nothing more will be added.
+    pub is_ended: bool,
 }
 
 /// Consecutive entries of a transparency log, with what is needed to prove their inclusion.
@@ -245,6 +312,9 @@ pub struct UploadResponse {
     pub usage_day: u32,
     /// Oldest erasure that the replica has yet to apply.
     pub erasure: Option<PendingErasure>,
+    /// Orders since the last upload with records.
+    #[serde(default)]
+    pub orders: Vec<Order>,
 }
 
 /// An erasure that a replica must apply to its own store.
@@ -273,14 +343,16 @@ pub struct Erasure {
 pub struct WriteBackRequest {
     /// Id of the replica's cluster. The database of another is left as it is.
     pub cluster: String,
-    /// The replica's token, which replaces one with a lower `token_version`.
-    pub owner_token: Option<OwnerToken>,
-    /// Number of its rotations.
-    pub token_version: u64,
+    /// Tokens, which replace those of a lower version.
+    pub tokens: OwnerTokens,
     /// Accounts to replace.
     pub accounts: Vec<AccountWriteBack>,
     /// Erasures to repeat if the database has no record of them.
     pub erasures: Vec<Erasure>,
+    /// Deletions to repeat if the database has an earlier version of the item.
+    pub deletions: Vec<Deletion>,
+    /// Writes of the last day to repeat if the database has an earlier version of the item, or none.
+    pub secrets: Vec<SecretsWrite>,
 }
 
 /// Replacement for an account in the database.
@@ -446,7 +518,11 @@ pub struct PruneRequest<'a> {
     pub now_ms: i64,
     /// Retention of usage totals, in days.
     pub usage_days: u32,
-    /// Maximum age of any replica's envelopes, in milliseconds.
+    /// Retention of the records of requests, in days.
+    pub request_days: u64,
+    /// Maximum number of those records.
+    pub requests_max: u64,
+    /// Maximum age of conversations and of any replica's envelopes, in milliseconds.
     pub age_ms_max: Option<i64>,
     /// Time before which the replica has pruned its own envelopes, in Unix milliseconds.
     pub pruned_until_ms: Option<i64>,

@@ -128,15 +128,20 @@ impl RedactionConfig {
         }
         redactor.rules.push(
             SecretRuleSet::from_patterns(&self.patterns)
-                .map_err(|error| setting_error("patterns", &error))?,
+                .map_err(|error| setting_error("patterns", &error))?
+                .into(),
         );
         for path in &self.rule_files {
             let rules = std::fs::read_to_string(path)
                 .map_err(|error| error.to_string())
                 .and_then(|text| SecretRuleSet::parse(&text));
-            redactor.rules.push(rules.map_err(|error| {
-                setting_error("rule_files", &format!("{}: {error}", path.display()))
-            })?);
+            redactor.rules.push(
+                rules
+                    .map_err(|error| {
+                        setting_error("rule_files", &format!("{}: {error}", path.display()))
+                    })?
+                    .into(),
+            );
         }
         if let Some(path) = &self.literals_file {
             let bytes = private_file::read(path, LITERALS_BYTES_MAX)

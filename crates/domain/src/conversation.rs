@@ -166,9 +166,14 @@ impl ConversationContent {
 
     /// Whether every word of `query` occurs in the title or in a message, ignoring case.
     pub fn matches(&self, query: &str) -> bool {
+        let text = self.searched_text();
+        query.to_lowercase().split_whitespace().all(|word| text.contains(word))
+    }
+
+    /// Returns the messages and the title in lower case, separated by line feeds.
+    pub fn searched_text(&self) -> String {
         let texts = self.messages.iter().map(|it| &it.text).chain([&self.title]);
-        let texts: Vec<String> = texts.map(|text| text.to_lowercase()).collect();
-        query.to_lowercase().split_whitespace().all(|word| texts.iter().any(|it| it.contains(word)))
+        Vec::from_iter(texts.map(|text| text.to_lowercase())).join("\n")
     }
 
     /// Clears each saved answer whose signed envelope was erased, as reported by `is_envelope_erased`. Returns whether

@@ -5,6 +5,7 @@
 mod access;
 mod account;
 mod budget;
+mod cache;
 mod key;
 mod lease;
 mod receipt;
@@ -19,9 +20,10 @@ use bizra_proof::bytes::to_hex;
 use bizra_proof::id::NodeId;
 use bizra_proof::question::Salt;
 pub use budget::{ApiKeyDenial, ApiKeyRegistry, RequestTokenUpperBound, TokenReservation};
+pub use cache::{AccountLookup, AccountUpdate, PRELOADED_ACCOUNTS_MAX, Reconciliation};
 pub use key::{
     ApiKey, ApiKeyLimits, ApiKeyManagementError, DEFAULT_LABEL, INVITATION_PREFIX, KEY_PREFIX,
-    KEYS_MAX, KEYS_PER_ACCOUNT_MAX, KeyName, ledger_account_name,
+    KEYS_PER_ACCOUNT_MAX, KeyName, ledger_account_name,
 };
 pub use lease::{LeasedTokensByDayAndAccount, QuotaUpdate, ReplicaUsageReport};
 pub use receipt::UsageReceipt;

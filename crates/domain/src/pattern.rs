@@ -248,6 +248,11 @@ impl StorePatternInput {
         &self.content
     }
 
+    /// Topic tags.
+    pub fn tags(&self) -> &PatternTags {
+        &self.tags
+    }
+
     /// Embedding, if known.
     pub fn embedding(&self) -> Option<&PatternEmbedding> {
         self.embedding.as_ref()

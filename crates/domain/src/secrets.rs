@@ -55,6 +55,12 @@ pub struct SourceName {
     pub name: String,
 }
 
+impl SourceName {
+    fn row_key(&self) -> String {
+        format!("source/{}\n{}", self.machine, self.name)
+    }
+}
+
 /// A private file or variable, as the node stores it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SecretSource {
@@ -133,6 +139,11 @@ pub struct AccountSecrets {
     scans: LruCache<u128, Arc<TextScan>>,
 }
 
+/// Returns the prefix of the rows of the account `owner` in a node's store. It also identifies the key of `redactor`.
+pub fn row_prefix(owner: &str, redactor: &Redactor) -> String {
+    format!("{owner}/{}/", bizra_proof::bytes::to_hex(&redactor.derive_key("rows", "")[..4]))
+}
+
 fn text_hasher(redactor: &Redactor, scope: &str) -> SipHasher13 {
     let key = redactor.derive_key("texts", scope);
     SipHasher13::new_with_key(&std::array::from_fn(|it| key[it]))
@@ -158,16 +169,46 @@ impl AccountSecrets {
             sent_count: 0,
             scans: LruCache::sparse(SCANS_MAX),
         };
-        for row in rows {
-            match row {
-                SecretRow::Source(source) => _ = account.sources.insert(source.id.clone(), source),
-                SecretRow::Sent(sequence, generation, keys) => {
-                    account.insert_sent(sequence, generation, keys)
-                }
-            }
-        }
+        rows.into_iter().for_each(|it| account.insert_row(it));
         account.rebuild_index();
         account
+    }
+
+    /// Applies rows that another replica has changed, as returned by its [`take_changed_rows`](Self::take_changed_rows) and in
+    /// key order.
+    pub fn apply_rows(&mut self, rows: Vec<(String, Option<SecretRow>)>) {
+        let mut has_changed_sources = false;
+        for (key, row) in rows {
+            match key.strip_prefix("sent/").and_then(|it| u64::from_str_radix(it, 16).ok()) {
+                Some(sequence) => self.remove_sent(sequence),
+                None => {
+                    self.sources.retain(|id, _| id.row_key() != key);
+                    has_changed_sources = true;
+                }
+            }
+            row.into_iter().for_each(|it| self.insert_row(it));
+        }
+        if has_changed_sources {
+            self.rebuild_index();
+        }
+    }
+
+    fn insert_row(&mut self, row: SecretRow) {
+        match row {
+            SecretRow::Source(source) => _ = self.sources.insert(source.id.clone(), source),
+            SecretRow::Sent(sequence, generation, keys) => {
+                self.insert_sent(sequence, generation, keys)
+            }
+        }
+    }
+
+    /// Also remembers the secrets that rules have found in `other`, a copy of this account with the same key.
+    pub fn remember_from(&mut self, other: &Self, now_ms: i64) {
+        let remembered = other.sources.get(&SourceName::default()).into_iter();
+        self.remember(
+            remembered.flat_map(|it| &it.fingerprints).map(|it| (it.0, it.1)).collect(),
+            now_ms,
+        );
     }
 
     /// Whether the fingerprints were made with the key of `redactor`, which is new if its file was lost.
@@ -260,12 +301,9 @@ impl AccountSecrets {
 
     /// Returns the rows that have changed since the last call, by key. `None` removes a row.
     pub fn take_changed_rows(&mut self) -> Vec<(String, Option<SecretRow>)> {
-        let sources = take(&mut self.unsaved).into_iter().map(|id| {
-            (
-                format!("source/{}\n{}", id.machine, id.name),
-                self.sources.get(&id).cloned().map(SecretRow::Source),
-            )
-        });
+        let sources = take(&mut self.unsaved)
+            .into_iter()
+            .map(|id| (id.row_key(), self.sources.get(&id).cloned().map(SecretRow::Source)));
         let requests = take(&mut self.unsaved_requests).into_iter().map(|sequence| {
             let row = self
                 .requests
@@ -293,13 +331,17 @@ impl AccountSecrets {
 
     /// Forgets the request with this [`sequence`](Redaction::sequence) number, which has not reached its destination.
     pub fn forget_sent(&mut self, sequence: u64) {
+        self.remove_sent(sequence);
+        self.unsaved_requests.insert(sequence);
+    }
+
+    fn remove_sent(&mut self, sequence: u64) {
         for key in self.requests.remove(&sequence).unwrap_or_default().1 {
             self.sent_count -= 1;
             if self.sent.get(&key).is_some_and(|it| it.1 == sequence) {
                 self.sent.remove(&key);
             }
         }
-        self.unsaved_requests.insert(sequence);
     }
 
     /// Forgets the requests that were redacted with any of the `dropped` fingerprints. If such a secret became known
@@ -315,7 +357,7 @@ impl AccountSecrets {
         self.sent.extend(keys.iter().map(|it| (*it, (generation, sequence))));
         self.sent_count += keys.len();
         self.requests.insert(sequence, (generation, keys));
-        self.next_sequence = sequence + 1;
+        self.next_sequence = self.next_sequence.max(sequence + 1);
         self.generation = self.generation.max(generation);
     }
 

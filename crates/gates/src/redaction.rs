@@ -91,12 +91,13 @@ pub struct Match {
 }
 
 /// The rules that find secrets and personal data in requests to external providers.
+#[derive(Clone)]
 pub struct Redactor {
     key: [u8; 32],
     /// Kinds of personal data to redact in addition to secrets.
     pub personal: Vec<HarmKind>,
     /// Owner-configured rules that detect further secrets to redact.
-    pub rules: Vec<SecretRuleSet>,
+    pub rules: Vec<std::sync::Arc<SecretRuleSet>>,
     /// Custom literal values to redact.
     pub literals: Vec<String>,
     /// Values that are never redacted.
@@ -119,6 +120,17 @@ impl Redactor {
             literals: Vec::new(),
             allowed: Vec::new(),
         }
+    }
+
+    /// Returns the key, which replicas share along with the fingerprints.
+    pub fn key(&self) -> [u8; 32] {
+        self.key
+    }
+
+    /// Returns a redactor with the same rules and another key.
+    #[must_use]
+    pub fn with_key(&self, key: [u8; 32]) -> Self {
+        Self { key, ..self.clone() }
     }
 
     /// Derives a key for one `purpose` in one `scope`, such as an account.

@@ -64,9 +64,15 @@ impl ProofBundle {
 /// Checks that `turns` are consecutive answers of one node in one conversation, starting with its first answer. Answers
 /// removed from the end cannot be detected, since nothing refers to them.
 ///
+/// If `are_signers_trusted`, the caller has checked every signer, and they may differ, as those of replicas do. Otherwise anybody
+/// could append a turn.
+///
 /// # Errors
 /// A description of the first gap.
-pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, ProofBundle)]) -> Result<(), String> {
+pub fn verify_conversation_chain(
+    turns: &[(VerifiedEnvelope, ProofBundle)],
+    are_signers_trusted: bool,
+) -> Result<(), String> {
     let mut expected: Option<ConversationChainLink> = None;
     let keys = turns.first().map(|(_, bundle)| bundle.signing_keys()).unwrap_or_default();
     for (number, (envelope, _)) in (1..).zip(turns) {
@@ -76,9 +82,11 @@ pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, ProofBundle)]) -> R
             link.ok_or_else(|| format!("answer {} is not part of a conversation", envelope.id))?;
         let expected_here =
             expected.unwrap_or_else(|| ConversationChainLink::for_next_turn(&link.id, None));
-        if link.id != expected_here.id || !keys.contains(&envelope.public_key) {
+        if link.id != expected_here.id
+            || !(are_signers_trusted || keys.contains(&envelope.public_key))
+        {
             return Err(format!(
-                "answer {} has a different conversation id or signing key than the first answer",
+                "answer {} has a different conversation id or signing key than the first answer; if replicas have answered, name their keys with --signer",
                 envelope.id
             ));
         }

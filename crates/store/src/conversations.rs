@@ -1,7 +1,7 @@
 //! Saved conversations, keyed by owner (see [`bizra_domain::ledger::client_storage_id`]) and id. Summaries have their
 //! own table, so that a list reads no messages.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use bizra_domain::conversation::{ConversationContent, ConversationError, ConversationSummary};
 use bizra_domain::personal_data::selects_owner;
@@ -82,27 +82,16 @@ impl Store {
             .ok_or_else(|| ConversationError::Unavailable("the search was cancelled".to_owned()))
     }
 
-    /// Lists the owner and id of each conversation that was begun after `since_ms` (Unix milliseconds). Blocks on disk I/O.
+    /// Lists the ids of the clients that have conversations. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn conversations_created_after(
-        &self,
-        since_ms: i64,
-    ) -> Result<Vec<(String, String)>, StoreError> {
+    pub fn conversation_owners(&self) -> Result<BTreeSet<String>, StoreError> {
         self.read(|txn| {
-            let mut found = Vec::new();
             let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else {
-                return Ok(found);
+                return Ok(BTreeSet::new());
             };
-            for row in table.iter()? {
-                let (key, json) = row?;
-                let (owner, id) = key.value();
-                if parse_json_row::<ConversationSummary>(id, json.value())?.created_ms > since_ms {
-                    found.push((owner.to_owned(), id.to_owned()));
-                }
-            }
-            Ok(found)
+            table.iter()?.map(|row| Ok(row?.0.value().0.to_owned())).collect()
         })
     }
 
@@ -202,7 +191,11 @@ impl Store {
         }
     }
 
-    fn check_conversations_enabled(&self) -> Result<(), ConversationError> {
+    /// Checks that the node may store conversations.
+    ///
+    /// # Errors
+    /// [`ConversationError::Disabled`].
+    pub fn check_conversations_enabled(&self) -> Result<(), ConversationError> {
         if self.stores_envelope_bodies() { Ok(()) } else { Err(ConversationError::Disabled) }
     }
 }

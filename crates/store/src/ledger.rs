@@ -3,16 +3,18 @@
 //! The charge for an answer is written atomically with its envelope, and only if the envelope is new. It therefore
 //! needs no extra fsync, and each answer is charged exactly once, even across crashes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::io;
 use std::ops::RangeInclusive;
 
 use bizra_domain::ledger::{
-    ALL_TIME, Account, ApiKeyRegistry, LOCAL_MACHINE, LedgerEntry, OWNER_ACCOUNT, RETENTION_DAYS,
-    UsageCounters, UsageReceipt, days_of_month, member_account_name, utc_days_since_epoch,
+    ALL_TIME, Account, AccountLookup, ApiKeyRegistry, LOCAL_MACHINE, LedgerEntry, OWNER_ACCOUNT,
+    PRELOADED_ACCOUNTS_MAX, RETENTION_DAYS, UsageCounters, UsageReceipt, days_of_month,
+    member_account_name, parent_account, utc_days_since_epoch,
 };
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
-use redb::{ReadableTable, WriteTransaction};
+use redb::{ReadableTable, Table, WriteTransaction};
 
 use super::revoked::{RevokedKeys, append_revoked_key};
 use super::rows::{parse_json_row, prefix_upper_bound};
@@ -72,12 +74,31 @@ pub(super) fn add_to_daily_totals(
     Ok(())
 }
 
-/// Adds the write of `account` to `batch`, or its deletion if it is obsolete.
-fn put_account(batch: &mut KeyValueWriteBatch, account: &Account) {
-    match account.is_obsolete() {
-        true => batch.remove(KeyValueTable::Keys, &account.name),
-        false => batch.put(KeyValueTable::Keys, &account.name, account),
+/// Replaces the account `name` in `table`, and its keys in their index.
+pub(super) fn write_account(
+    txn: &WriteTransaction,
+    table: &mut Table<'_, &'static str, &'static [u8]>,
+    name: &str,
+    account: Option<&Account>,
+) -> Result<(), redb::Error> {
+    let before = match account {
+        Some(it) => table.insert(name, serde_json::to_vec(it).unwrap_or_default().as_slice())?,
+        None => table.remove(name)?,
+    };
+    let before = before.and_then(|it| Account::from_json(it.value()).ok());
+    let mut index = txn.open_table(KeyValueTable::KeyDigests.redb_definition())?;
+    for key in before.iter().flat_map(|it| &it.keys) {
+        index.remove(key.digest.to_hex().as_str())?;
     }
+    let name = serde_json::to_vec(name).unwrap_or_default();
+    for key in account.iter().flat_map(|it| &it.keys) {
+        index.insert(key.digest.to_hex().as_str(), name.as_slice())?;
+    }
+    Ok(())
+}
+
+fn parse_account(name: &str, json: &[u8]) -> Result<Account, redb::Error> {
+    Account::from_json(json).map_err(|error| redb::Error::Corrupted(format!("row {name}: {error}")))
 }
 
 /// Suspends all client API keys after a backup is restored. The accounts of federation peers stay active.
@@ -85,9 +106,9 @@ pub(super) fn suspend_all_api_keys(txn: &WriteTransaction) -> Result<(), redb::E
     let mut batch = KeyValueWriteBatch::default();
     for row in txn.open_table(KeyValueTable::Keys.redb_definition())?.iter()? {
         let (name, json) = row?;
-        let mut account: Account = parse_json_row(name.value(), json.value())?;
+        let mut account = parse_account(name.value(), json.value())?;
         account.suspend_keys();
-        put_account(&mut batch, &account);
+        batch.put_account(&account.name, Some(&account));
     }
     batch.write(txn)
 }
@@ -106,22 +127,82 @@ impl Store {
         async { queued?.await.map_err(|_| StoreError::Closed)?.map(drop) }
     }
 
-    /// Reads the accounts and this month's usage. Blocks on disk I/O.
+    /// Reads this month's usage, and the accounts that are needed from the start. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
     pub fn load_api_key_registry(&self, now_ms: i64) -> Result<ApiKeyRegistry, StoreError> {
-        let mut accounts: Vec<Account> = self.rows_with_prefix(KeyValueTable::Keys, "")?;
-        let revoked = self.revoked_keys()?;
-        for account in &mut accounts {
-            if account.keys.extract_if(.., |key| revoked.contains(&key.digest)).count() > 0 {
-                // They were revoked on a full disk. If this fails too, the next start tries again.
-                self.enqueue_account_write(account);
-            }
-        }
-        let days = days_of_month(utc_days_since_epoch(now_ms)).filter(|it| *it != ALL_TIME);
+        let today = utc_days_since_epoch(now_ms);
+        let days = days_of_month(today).filter(|it| *it != ALL_TIME);
         let usage = days.map(|day| self.usage_totals(day)).collect::<Result<Vec<_>, _>>()?.concat();
-        Ok(ApiKeyRegistry::new(accounts, &usage, now_ms))
+        let used_today = usage.iter().filter(|it| it.day == today);
+        let used_today: HashSet<_> =
+            used_today.map(|it| parent_account(&it.account).unwrap_or(&it.account)).collect();
+        let (revoked, mut repairs) = (self.revoked_keys()?, KeyValueWriteBatch::default());
+        let mut is_partial = false;
+        let accounts = self.read(|txn| {
+            let open =
+                |it: KeyValueTable| missing_table_as_none(txn.open_table(it.redb_definition()));
+            let mut accounts = Vec::new();
+            let Some(table) = open(KeyValueTable::Keys)? else { return Ok(accounts) };
+            let index = open(KeyValueTable::KeyDigests)?;
+            for row in table.iter()? {
+                let (name, json) = row?;
+                let mut account = parse_account(name.value(), json.value())?;
+                // Keys may have been revoked on a full disk, or added by a version without the index.
+                let mut needs_repair =
+                    account.keys.extract_if(.., |key| revoked.contains(&key.digest)).count() > 0;
+                for key in &account.keys {
+                    let entry = index.as_ref().map(|it| it.get(key.digest.to_hex().as_str()));
+                    needs_repair |= entry.transpose()?.flatten().is_none();
+                }
+                if needs_repair {
+                    repairs.put_account(&account.name, Some(&account));
+                }
+                if needs_repair
+                    || accounts.len() < PRELOADED_ACCOUNTS_MAX
+                    || account.must_be_loaded()
+                    || used_today.contains(account.ledger_account().as_str())
+                {
+                    accounts.push(account);
+                } else {
+                    is_partial = true;
+                }
+            }
+            Ok(accounts)
+        })?;
+        // If this fails, the next start tries again.
+        self.enqueue_unless_read_only(repairs);
+        let mut registry = ApiKeyRegistry::new(accounts, &usage, now_ms);
+        if is_partial {
+            registry.expect_more_accounts();
+        }
+        Ok(registry)
+    }
+
+    /// Looks up an account. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn find_account(&self, lookup: &AccountLookup) -> Result<Option<Account>, StoreError> {
+        let name = match lookup {
+            AccountLookup::Name(name) => Some(name.clone()),
+            AccountLookup::Key(digest) => {
+                self.read_row(KeyValueTable::KeyDigests, &digest.to_hex())?
+            }
+        };
+        name.map_or(Ok(None), |name| self.read_row(KeyValueTable::Keys, &name))
+    }
+
+    /// Lists up to `limit` accounts from the name `first`, by name. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn list_accounts(&self, first: &str, limit: usize) -> Result<Vec<Account>, StoreError> {
+        let rows = self.rows_from(KeyValueTable::Keys, first, limit)?;
+        let accounts: Result<_, _> =
+            rows.iter().map(|(name, json)| parse_account(name, json)).collect();
+        accounts.map_err(|error| StoreError::Read(error.to_string()))
     }
 
     /// Reads the latest revocations. Blocks on disk I/O.
@@ -133,13 +214,11 @@ impl Store {
         Ok(read.map_err(|error| StoreError::Read(error.to_string()))?.unwrap_or_default())
     }
 
-    /// Queues the write of an account without waiting for it, since a compaction would delay it. Does nothing on a full
-    /// disk, where the write would fail and leave the store unreadable.
-    fn enqueue_account_write(&self, account: &Account) {
+    /// Queues a write without waiting for it, since a compaction would delay it. Does nothing on a full disk, where the
+    /// write would fail and leave the store unreadable.
+    fn enqueue_unless_read_only(&self, batch: KeyValueWriteBatch) {
         if self.current_write_error().is_none() {
-            let mut batch = KeyValueWriteBatch::default();
-            put_account(&mut batch, account);
-            drop(self.enqueue(WriteOp::Rows(batch)));
+            drop(self.queue_rows(batch));
         }
     }
 
@@ -149,7 +228,7 @@ impl Store {
     /// As [`Store::write_rows`].
     pub async fn write_account(&self, account: &Account) -> Result<(), StoreError> {
         let mut batch = KeyValueWriteBatch::default();
-        put_account(&mut batch, account);
+        batch.put_account(&account.name, Some(account));
         self.write_rows(batch).await
     }
 
@@ -163,16 +242,25 @@ impl Store {
         digests: Vec<Digest>,
         remaining: &Account,
     ) -> Result<(), StoreError> {
-        let dir = self.shared.data_dir.clone();
-        let append_task = tokio::task::spawn_blocking(move || {
-            let append_all = |dir| digests.iter().try_for_each(|it| append_revoked_key(dir, it));
-            dir.as_deref().is_some_and(|dir| append_all(dir).is_ok())
-        });
-        if !append_task.await.unwrap_or(false) {
+        if self.remember_revoked_keys(digests).await.is_err() {
             return self.write_account(remaining).await;
         }
-        self.enqueue_account_write(remaining);
+        let mut batch = KeyValueWriteBatch::default();
+        batch.put_account(&remaining.name, Some(remaining));
+        self.enqueue_unless_read_only(batch);
         Ok(())
+    }
+
+    /// Adds `digests` to the [latest revocations](Store::revoked_keys). Needs no free disk space.
+    ///
+    /// # Errors
+    /// If `revoked-keys` cannot be written, or the store has no directory.
+    pub async fn remember_revoked_keys(&self, digests: Vec<Digest>) -> io::Result<()> {
+        let dir = self.shared.data_dir.clone().ok_or(io::ErrorKind::NotFound)?;
+        tokio::task::spawn_blocking(move || {
+            digests.iter().try_for_each(|it| append_revoked_key(&dir, it))
+        })
+        .await?
     }
 
     /// Reads one day's usage totals per account, machine and model. Blocks on disk I/O.

@@ -104,7 +104,7 @@ pub use patterns::{
     PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,
 };
 pub use proposals::SaveProposalOutcome;
-pub use replica::ReplicaClusterMembership;
+pub use replica::{ReplicaClusterMembership, ReplicaRecord};
 pub use revoked::RevokedKeys;
 pub use rows::{KeyValueTable, KeyValueWriteBatch};
 use wal::WalRecord;

@@ -13,7 +13,7 @@ use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError, ledger, metada
 const MEMBERSHIP_KEY: &str = "replica/membership";
 const LEASES_KEY: &str = "replica/leases";
 const INHERITED_USAGE_PREFIX: &str = "replica/inherited/";
-const TOKEN_VERSION_PREFIX: &str = "replica/token-version/";
+const UNCONFIRMED_PREFIX: &str = "replica/unconfirmed/";
 const ERASURES_PREFIX: &str = "replica/erasures/";
 
 /// Size of the erasures before the latest that a replica remembers, as JSON.
@@ -28,6 +28,58 @@ pub struct ReplicaClusterMembership {
     pub replica: String,
     /// Id of the latest cluster-wide request to erase envelopes that this node has carried out.
     pub last_erasure: u64,
+}
+
+/// Something that a replica remembers of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaRecord {
+    /// The hashes of the owner's tokens, and their version.
+    Tokens,
+    /// The version of the one token that earlier releases had.
+    TokenVersion,
+    /// Id of the replica that this store was first copied from, until the next import.
+    CopiedFrom,
+    /// The revision of the accounts in the store.
+    Revision,
+    /// The time of a recent sync, in Unix milliseconds.
+    SyncedMs,
+    /// Whether the node's own documents have been uploaded, so that the store now holds only copies.
+    HasUploadedDocuments,
+}
+
+impl ReplicaRecord {
+    fn key(self, cluster: &str) -> String {
+        let name = match self {
+            Self::Tokens => "tokens",
+            Self::TokenVersion => "token-version",
+            Self::CopiedFrom => "copied-from",
+            Self::Revision => "revision",
+            Self::SyncedMs => "synced-ms",
+            Self::HasUploadedDocuments => "has-uploaded-documents",
+        };
+        format!("replica/{name}/{cluster}")
+    }
+}
+
+impl KeyValueWriteBatch {
+    /// Writes `record` for the cluster with this id.
+    pub fn put_replica_record(
+        &mut self,
+        cluster: &str,
+        record: ReplicaRecord,
+        value: &impl Serialize,
+    ) {
+        self.put(KeyValueTable::Ledger, record.key(cluster), value);
+    }
+
+    /// Records whether the database has yet to learn of a revocation in the account `name`.
+    pub fn set_unconfirmed_revocation(&mut self, name: &str, is_unconfirmed: bool) {
+        let key = format!("{UNCONFIRMED_PREFIX}{name}");
+        match is_unconfirmed {
+            true => self.put(KeyValueTable::Ledger, key, &name),
+            false => self.remove(KeyValueTable::Ledger, key),
+        }
+    }
 }
 
 impl Store {
@@ -55,6 +107,16 @@ impl Store {
                 }
             }
             batch.remove(KeyValueTable::Ledger, LEASES_KEY);
+            if self
+                .replica_record::<Option<String>>(&original.cluster, ReplicaRecord::CopiedFrom)?
+                .is_none()
+            {
+                batch.put_replica_record(
+                    &original.cluster,
+                    ReplicaRecord::CopiedFrom,
+                    &original.replica,
+                );
+            }
             batch.put(
                 KeyValueTable::Ledger,
                 MEMBERSHIP_KEY,
@@ -103,23 +165,35 @@ impl Store {
         self.write_row(KeyValueTable::Ledger, MEMBERSHIP_KEY, membership).await
     }
 
-    /// Reads how often the token of `cluster` had been rotated when this node last saved it. Blocks on disk I/O.
+    /// Reads `record` for the cluster with this id, or returns its default. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn token_version(&self, cluster: &str) -> Result<u64, StoreError> {
-        Ok(self
-            .read_row(KeyValueTable::Ledger, &format!("{TOKEN_VERSION_PREFIX}{cluster}"))?
-            .unwrap_or(0))
+    pub fn replica_record<T: DeserializeOwned + Default>(
+        &self,
+        cluster: &str,
+        record: ReplicaRecord,
+    ) -> Result<T, StoreError> {
+        Ok(self.read_row(KeyValueTable::Ledger, &record.key(cluster))?.unwrap_or_default())
     }
 
-    /// Saves the [version](Store::token_version) of the token that is in the token file.
+    /// Records that the documents in the store are the node's own again, because it runs without `cluster`.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn save_token_version(&self, cluster: &str, version: u64) -> Result<(), StoreError> {
-        self.write_row(KeyValueTable::Ledger, &format!("{TOKEN_VERSION_PREFIX}{cluster}"), &version)
-            .await
+    pub async fn adopt_document_copies(&self, cluster: &str) -> Result<(), StoreError> {
+        let mut batch = KeyValueWriteBatch::default();
+        batch.put_replica_record(cluster, ReplicaRecord::HasUploadedDocuments, &false);
+        batch.put_replica_record(cluster, ReplicaRecord::CopiedFrom, &None::<String>);
+        self.write_rows(batch).await
+    }
+
+    /// Lists the accounts with an [unconfirmed revocation](KeyValueWriteBatch::set_unconfirmed_revocation). Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn unconfirmed_revocations(&self) -> Result<Vec<String>, StoreError> {
+        self.rows_with_prefix(KeyValueTable::Ledger, UNCONFIRMED_PREFIX)
     }
 
     /// Reads the latest erasures of `cluster` that this node has carried out, oldest first. Blocks on disk I/O.

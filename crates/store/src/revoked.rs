@@ -8,15 +8,13 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use bizra_domain::ledger::KEYS_MAX;
 use bizra_proof::digest::Digest;
 
 const FILE: &str = "revoked-keys";
 const ENTRY_BYTES: usize = 16;
 
-/// Number of entries in the ring buffer of revoked API keys: the maximum number of keys, plus the empty entry that
-/// marks the write position.
-const ENTRIES: usize = KEYS_MAX + 1;
+/// Number of entries in the ring buffer of revoked API keys: 4,096, plus the empty entry that marks the write position.
+const ENTRIES: usize = 4097;
 const EMPTY: [u8; ENTRY_BYTES] = [0; ENTRY_BYTES];
 
 /// Creates the `revoked-keys` file (mode 0600), or extends it with zeros to its full size.
@@ -46,7 +44,7 @@ pub(super) fn append_revoked_key(data_dir: &Path, digest: &Digest) -> io::Result
     file.sync_data()
 }
 
-/// The API keys that this node has revoked most recently, at most [`KEYS_MAX`].
+/// The API keys that this node has revoked most recently, at most 4,096.
 #[derive(Debug, Default)]
 pub struct RevokedKeys(HashSet<[u8; ENTRY_BYTES]>);
 

@@ -1,12 +1,13 @@
 //! Generic key-value tables: string keys and JSON values.
 
+use bizra_domain::ledger::Account;
 use redb::{ReadableTableMetadata, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::copy::TableCopier;
 use super::writer::WriteOp;
-use super::{Store, StoreError, missing_table_as_none};
+use super::{Store, StoreError, ledger, missing_table_as_none};
 
 /// Identifier of a key-value table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,8 +21,10 @@ pub enum KeyValueTable {
     Chain,
     /// Blocks decided by the federation's consensus.
     Blocks,
-    /// API keys, by name.
+    /// Accounts with their API keys, by name. Written with [`KeyValueWriteBatch::put_account`].
     Keys,
+    /// Name of the account of each API key, by the key's digest.
+    KeyDigests,
     /// Usage ledger: daily usage totals, and the usage receipts signed with peers.
     Ledger,
     /// Alerts raised by anomaly detection (`hunter`), and the rules that silence them.
@@ -45,6 +48,7 @@ impl KeyValueTable {
         Self::Chain,
         Self::Blocks,
         Self::Keys,
+        Self::KeyDigests,
         Self::Ledger,
         Self::Findings,
         Self::Servers,
@@ -61,6 +65,7 @@ impl KeyValueTable {
             Self::Chain => "chain",
             Self::Blocks => "blocks",
             Self::Keys => "keys",
+            Self::KeyDigests => "key_digests",
             Self::Ledger => "ledger",
             Self::Findings => "findings",
             Self::Servers => "servers",
@@ -79,6 +84,7 @@ pub struct KeyValueWriteBatch(Vec<(KeyValueTable, String, KeyValueChange)>);
 #[derive(Debug)]
 enum KeyValueChange {
     Put(Vec<u8>),
+    Account(Option<Box<Account>>),
     Remove,
     RemovePrefix,
     RemoveContaining,
@@ -93,6 +99,12 @@ impl KeyValueWriteBatch {
             key.into(),
             KeyValueChange::Put(serde_json::to_vec(value).unwrap_or_default()),
         ));
+    }
+
+    /// Writes the account `name` and indexes its keys. Removes it if it is `None` or obsolete.
+    pub fn put_account(&mut self, name: &str, account: Option<&Account>) {
+        let account = account.filter(|it| !it.is_obsolete()).cloned().map(Box::new);
+        self.0.push((KeyValueTable::Keys, name.to_owned(), KeyValueChange::Account(account)));
     }
 
     /// Removes a row if it exists.
@@ -128,6 +140,9 @@ impl KeyValueWriteBatch {
             for (_, key, change) in changes {
                 match change {
                     KeyValueChange::Put(json) => drop(table.insert(key.as_str(), json.as_slice())?),
+                    KeyValueChange::Account(account) => {
+                        ledger::write_account(txn, &mut table, key, account.as_deref())?
+                    }
                     KeyValueChange::Remove => drop(table.remove(key.as_str())?),
                     KeyValueChange::RemoveContaining => {
                         table.retain(|it, _| !it.contains(key.as_str()))?
@@ -236,6 +251,27 @@ impl Store {
                 }
             }
             Ok(())
+        })
+    }
+
+    /// Reads the keys and the JSON of up to `limit` rows from the key `first`, in key order. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn rows_from(
+        &self,
+        table: KeyValueTable,
+        first: &str,
+        limit: usize,
+    ) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
+        self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(table.redb_definition()))?
+            else {
+                return Ok(Vec::new());
+            };
+            let rows = table.range(first..)?.take(limit);
+            rows.map(|row| Ok(row.map(|it| (it.0.value().to_owned(), it.1.value().to_vec()))?))
+                .collect()
         })
     }
 

@@ -162,7 +162,7 @@ impl ArchiveReader {
         wait_for_uploads(&connection, COMPACTION_WAIT_MAX).await?;
         // After the wait, because PostgreSQL keeps the rows that an older transaction can still see.
         if matches!(selection, ErasureSelection::RemovedAccount(_)) {
-            connection.vacuum_envelopes().await?;
+            connection.vacuum_personal_data().await?;
         }
         let pending =
             connection.list_replicas().await?.into_iter().filter(|it| it.has_pending_erasure);

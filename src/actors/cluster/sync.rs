@@ -1,30 +1,37 @@
-//! Exchanges API keys, the owner's token and budget leases with the database.
+//! Exchanges accounts, the owner's tokens and budget leases with the database.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_cluster::protocol::{
-    AccountWriteBack, ApiKeyRow, Bytea, OwnerToken, RegisterRequest, SyncCursor, SyncRequest,
+    AccountWriteBack, ApiKeyRow, Bytea, OwnerTokens, RegisterRequest, SyncCursor, SyncRequest,
     WriteBackRequest,
 };
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
-use bizra_domain::ledger::{Account, utc_days_since_epoch};
-use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
+use bizra_domain::ledger::{
+    Account, AccountLookup, AccountUpdate, Reconciliation, utc_days_since_epoch,
+};
 use bizra_os::{clock, machine};
-use bizra_proof::digest::Digest;
+use bizra_proof::digest::sha256_hex;
 use bizra_store::{
-    KeyValueTable, KeyValueWriteBatch, ReplicaClusterMembership, RevokedKeys, Store, StoreError,
+    KeyValueWriteBatch, ReplicaClusterMembership, ReplicaRecord, RevokedKeys, Store, StoreError,
     token_file,
 };
-use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::timeout;
 use tracing::{info, warn};
+use zeroize::Zeroizing;
 
 use super::ClusterActor;
 use crate::actor::run_blocking;
 use crate::messages::cluster::ClusterError;
+
+/// Number of accounts that are read from the database at once.
+const ACCOUNTS_PER_PAGE: usize = 1000;
+
+/// Age at which the stored time of a sync is renewed, in milliseconds. A restart shortens the grace period by up to this.
+const SYNC_TIME_AGE_MS_MAX: u64 = 10_000;
 
 /// Longest wait for a write to the local store, which stays queued afterwards. A slow disk must not delay revocations.
 const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -44,75 +51,95 @@ pub(super) enum SyncPhase {
 #[derive(Debug)]
 pub(super) struct SyncSession {
     pub(super) connection: DatabaseConnection,
-    cluster: String,
+    pub(super) cluster: String,
+    /// Whether the node has joined the cluster with this session.
+    pub(super) is_new_member: bool,
     epoch: u64,
     cursor: SyncCursor,
-    /// Content of the token file; `None` if it is missing or unreadable.
-    token: Option<OwnerToken>,
-    /// Number of rotations of the latest token that this replica has seen.
-    token_version: u64,
-    /// Revocations from before this session, or made without the database. Later ones have raised their account's version.
+    /// This replica's own token.
+    token: Zeroizing<String>,
+    /// The tokens that are in force.
+    tokens: OwnerTokens,
+    /// Name up to which this session has compared the replica's accounts with the database's; `None` once it has compared all.
+    compared_until: Option<String>,
+    /// Time of a sync as it is on disk, in Unix milliseconds.
+    saved_sync_ms: i64,
+    /// Revocations from before this session. Later ones have raised their account's version.
     revoked: RevokedKeys,
     /// Version of the leases that is on disk.
     saved_lease_version: Option<u64>,
-    /// Whether the keys or the token could not be written to the data directory.
-    is_local_copy_stale: bool,
+    /// State besides accounts that is not in the data directory yet.
+    unsaved: UnsavedState,
+}
+
+#[derive(Debug, Default)]
+struct UnsavedState {
+    has_token: bool,
+    has_tokens: bool,
+    confirmed_revocations: Vec<String>,
 }
 
 impl SyncSession {
     pub(super) async fn open(actor: &ClusterActor, is_joining: bool) -> Result<Self, ClusterError> {
         let notifier = Arc::clone(actor.accounts.cluster_sync_notifier());
-        let connection = actor.settings.listen(NotificationChannel::Sync, notifier).await?;
+        let connection =
+            actor.database.settings().listen(NotificationChannel::Sync, notifier).await?;
         let membership = actor.store.run_blocking(Store::cluster_membership).await?;
         let dir = actor.data_dir.clone();
-        let token = run_blocking(move || token_file::read(&dir).ok()).await;
-        let proposed_token =
-            token.clone().map_or_else(token_file::generate, Ok).map_err(ClusterError::new)?;
+        let stored_token = run_blocking(move || token_file::read(&dir).ok()).await;
+        let unsaved = UnsavedState { has_token: stored_token.is_none(), ..UnsavedState::default() };
+        let token =
+            stored_token.map_or_else(token_file::generate, Ok).map_err(ClusterError::new)?;
         // Before the accounts are imported, since one may have the name of another whose removal was lost.
         if let Some(ReplicaClusterMembership { cluster, .. }) = membership.clone() {
-            let owner_token = Some(OwnerToken(proposed_token.to_string()));
+            let hash = sha256_hex(token.as_bytes());
+            let (deletions, secrets) =
+                (actor.database.recent_deletions(), actor.database.recent_secrets());
             let read = move |store: &Store| {
-                let (token_version, erasures) =
-                    (store.token_version(&cluster)?, store.applied_erasures(&cluster)?);
+                let mut tokens: OwnerTokens =
+                    store.replica_record(&cluster, ReplicaRecord::Tokens)?;
+                let version = store.replica_record(&cluster, ReplicaRecord::TokenVersion)?;
+                if tokens.version < version {
+                    tokens = OwnerTokens { version, hashes: vec![hash] };
+                }
+                let erasures = store.applied_erasures(&cluster)?;
                 Ok(WriteBackRequest {
                     cluster,
-                    owner_token,
-                    token_version,
+                    tokens,
                     erasures,
+                    deletions,
+                    secrets,
                     accounts: Vec::new(),
                 })
             };
             write_back(actor, &connection, &actor.store.run_blocking(read).await?).await?;
         }
-        let accounts: Vec<_> = actor.accounts.lock_key_registry().accounts().cloned().collect();
-        let to_row = |mut account: Account| {
-            // If the database lacks a replica's account, it was replaced or restored, and keys may have been revoked since.
-            if membership.is_some() {
-                account.suspend_keys();
-            }
-            ApiKeyRow::new(&account, false)
+        let is_member = membership.is_some();
+        let read = move |store: &Store| {
+            let mut accounts =
+                if is_joining { store.list_accounts("", usize::MAX)? } else { Vec::new() };
+            let revoked = store.revoked_keys()?;
+            accounts.iter_mut().for_each(|it| it.keys.retain(|key| !revoked.contains(&key.digest)));
+            Ok((accounts, revoked, if is_member { None } else { store.oldest_envelope_id()? }))
         };
-        let first_envelope = match membership {
-            Some(_) => None,
-            None => {
-                actor.store.run_blocking(Store::oldest_envelope_id).await?.map(|id| Bytea(id.0))
-            }
-        };
+        let (accounts, revoked, first_envelope) = actor.store.run_blocking(read).await?;
         let request = RegisterRequest {
-            first_envelope,
+            first_envelope: first_envelope.map(|id| Bytea(id.0)),
             is_joining,
+            grace_seconds: actor.grace.map(|it| it.as_secs()),
             replica: &actor.replica,
             name: machine::hostname(),
             cluster: membership.as_ref().map(|it| it.cluster.as_str()),
-            owner_token: OwnerToken(proposed_token.to_string()),
-            keys: accounts.into_iter().map(to_row).collect(),
+            token_hash: sha256_hex(token.as_bytes()),
+            keys: accounts.into_iter().map(|it| to_imported_row(it, is_member)).collect(),
         };
         let response = connection.register(&request).await?;
-        if request.cluster != Some(response.cluster.as_str()) {
+        let is_new_member = request.cluster != Some(response.cluster.as_str());
+        if is_new_member {
             info!(
                 cluster = response.cluster,
                 replica = actor.replica,
-                "joined the cluster as a replica; the cluster's shared token is now this node's token"
+                "joined the cluster as a replica"
             );
             let (cluster, replica) = (response.cluster.clone(), actor.replica.clone());
             let membership =
@@ -120,34 +147,69 @@ impl SyncSession {
             actor.store.save_cluster_membership(&membership).await?;
         }
         let cluster = response.cluster.clone();
-        let token_version =
-            actor.store.run_blocking(move |store| store.token_version(&cluster)).await?;
+        let read =
+            move |store: &Store| store.replica_record::<u64>(&cluster, ReplicaRecord::Revision);
+        let mut cursor = SyncCursor::default();
+        // After a failover the numbers may stand for other changes. The comparison finds those.
+        cursor.revision = response.revision.min(actor.store.run_blocking(read).await?);
         actor.accounts.lock_key_registry().reset_quota_sync_on_reconnect();
-        Ok(Self {
+        let mut session = Self {
             connection,
             cluster: response.cluster,
-            token_version,
-            revoked: actor.store.run_blocking(Store::revoked_keys).await?,
+            is_new_member,
             epoch: response.epoch,
-            cursor: SyncCursor::default(),
-            token: token.map(|it| OwnerToken(it.to_string())),
+            cursor,
+            token,
+            tokens: OwnerTokens::default(),
+            compared_until: Some(String::new()),
+            saved_sync_ms: 0,
+            revoked,
             saved_lease_version: None,
-            is_local_copy_stale: false,
-        })
+            unsaved,
+        };
+        session.apply_tokens(actor, response.tokens).await?;
+        Ok(session)
     }
 
+    /// Brings the replica up to date, and compares one more page of accounts if not all have been.
     pub(super) async fn sync(
         &mut self,
         actor: &ClusterActor,
         phase: SyncPhase,
     ) -> Result<(), ClusterError> {
-        if self.is_local_copy_stale && actor.store.current_write_error().is_none() {
-            (self.cursor.revision, self.token, self.is_local_copy_stale) = (0, None, false);
+        if phase == (SyncPhase::Stopping { has_uploaded_all: true }) {
+            // Fails in an outage that the replica has not noticed yet, which must leave it its grace period.
+            self.sync_page(actor, SyncPhase::Stopping { has_uploaded_all: false }).await?;
+            // Revocations do not wait for a stopped replica, so it must not trust its accounts again before it has synced.
+            let mut batch = KeyValueWriteBatch::default();
+            batch.put_replica_record(&self.cluster, ReplicaRecord::SyncedMs, &0);
+            timeout(FINAL_WRITE_TIMEOUT, actor.store.write_rows(batch))
+                .await
+                .map_err(ClusterError::new)??;
         }
-        if actor.accounts.take_full_sync_request() {
-            self.cursor.revision = 0;
-            self.revoked = actor.store.run_blocking(Store::revoked_keys).await?;
+        let mut synced_ms = clock::now_ms();
+        while !self.sync_page(actor, phase).await? {
+            self.save(actor, None).await;
+            synced_ms = clock::now_ms();
         }
+        if phase != SyncPhase::Running {
+            self.save(actor, None).await;
+            return Ok(());
+        }
+        self.confirm_revocations(actor).await?;
+        self.compare_page(actor).await?;
+        let synced_ms = (!self.is_comparing()).then_some(synced_ms);
+        synced_ms.into_iter().for_each(|it| actor.trust_accounts_of(it));
+        self.save(actor, synced_ms).await;
+        Ok(())
+    }
+
+    /// Exchanges leases and applies a page of changes. Returns whether that was the last.
+    async fn sync_page(
+        &mut self,
+        actor: &ClusterActor,
+        phase: SyncPhase,
+    ) -> Result<bool, ClusterError> {
         let (now_ms, is_stopping) = (clock::now_ms(), phase != SyncPhase::Running);
         let reports = actor.accounts.lock_key_registry().take_quota_reports(now_ms, is_stopping);
         let write_timeout = if is_stopping { FINAL_WRITE_TIMEOUT } else { LOCAL_WRITE_TIMEOUT };
@@ -159,44 +221,35 @@ impl SyncSession {
             day: utc_days_since_epoch(now_ms),
             reports,
             may_release,
-            is_urgent: actor.accounts.take_urgent_lease_request(),
+            accounts_max: ACCOUNTS_PER_PAGE,
             is_stopped: phase == SyncPhase::Stopping { has_uploaded_all: true },
             is_stopping,
         };
         let response = self.connection.sync(&request).await?;
-        if response.token_version < self.token_version {
+        if response.token_version < self.tokens.version {
             return Err(ClusterError::new("the database has lost a rotation of the token"));
         }
-        let has_all_keys = std::mem::replace(&mut self.cursor, response.cursor).revision == 0;
+        self.cursor = response.cursor;
         let replicas = u32::try_from(self.cursor.live.len()).unwrap_or(u32::MAX);
         actor.accounts.lock_key_registry().apply_quota_updates(
             response.updates,
             replicas,
             clock::now_ms(),
         );
-        let mut changes = HashMap::from_iter(response.keys);
-        let repairs = self.take_outdated_accounts(actor, &mut changes);
-        // Token and keys are applied in memory first, so that a failing disk cannot keep a revoked credential valid.
-        let (token_result, keys_result) = tokio::join!(
-            self.apply_owner_token(actor, response.owner_token, response.token_version),
-            apply_api_key_changes(actor, changes, has_all_keys)
-        );
-        if let Err(error) = token_result.and(keys_result.map_err(Into::into)) {
-            warn!(
-                error = error.into_cause(),
-                "failed to save the shared API keys or token in the data directory; will retry"
-            );
-            self.is_local_copy_stale = true;
+        if let Some(hashes) = response.token_hashes {
+            // The next sync confirms the revision, for which a revocation may be waiting.
+            actor.accounts.cluster_sync_notifier().notify_one();
+            self.apply_tokens(actor, OwnerTokens { version: response.token_version, hashes })
+                .await?;
         }
-        if !repairs.is_empty() {
-            let request = WriteBackRequest {
-                cluster: self.cluster.clone(),
-                accounts: repairs,
-                ..Default::default()
-            };
-            write_back(actor, &self.connection, &request).await?;
-        }
-        Ok(())
+        let is_last = response.accounts.len() < ACCOUNTS_PER_PAGE;
+        self.apply_accounts(actor, response.accounts.into_iter().map(|it| it.0).collect()).await?;
+        Ok(is_last)
+    }
+
+    /// Whether some accounts have yet to be compared with the database's.
+    pub(super) fn is_comparing(&self) -> bool {
+        self.compared_until.is_some()
     }
 
     /// Revision of the keys that are in force on this replica.
@@ -204,27 +257,193 @@ impl SyncSession {
         self.cursor.revision
     }
 
-    /// Finds the accounts in `changes` that lack what this replica knows, and returns their repairs. In `changes`, its own copies
-    /// take their place until the next sync brings the repaired ones.
-    fn take_outdated_accounts(
-        &self,
-        actor: &ClusterActor,
-        changes: &mut HashMap<Digest, Option<Account>>,
-    ) -> Vec<AccountWriteBack> {
-        if changes.is_empty() {
-            return Vec::new();
+    /// Compares the accounts whose keys were revoked without the database, which writes the revocations to it.
+    async fn confirm_revocations(&mut self, actor: &ClusterActor) -> Result<(), ClusterError> {
+        let names = actor.accounts.lock_key_registry().unconfirmed_revocations();
+        let mut rows = Vec::new();
+        for name in names {
+            actor
+                .accounts
+                .load_from_store(&AccountLookup::Name(name.clone()))
+                .await
+                .map_err(ClusterError::new)?;
+            let account = actor.accounts.lock_key_registry().account(&name).ok().cloned();
+            rows.extend(account.map(|it| to_imported_row(it, true)));
         }
-        let registry = actor.accounts.lock_key_registry();
-        let own: HashMap<_, _> = registry.accounts().map(|it| (it.id, it)).collect();
-        let repair = |(id, change): (&Digest, &mut Option<Account>)| {
-            let (stored, own) = (change.as_ref()?, own.get(id).copied());
-            let repaired = stored.repaired(own, |it| self.revoked.contains(it))?;
-            let (account, stored_version) =
-                (ApiKeyRow::new(&repaired, repaired.is_obsolete()), stored.version);
-            *change = own.cloned();
-            Some(AccountWriteBack { account, stored_version })
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.apply_accounts(actor, self.connection.import_accounts(&rows).await?).await
+    }
+
+    /// Compares the next accounts with the database's. A failover or a restore may have changed any of them.
+    async fn compare_page(&mut self, actor: &ClusterActor) -> Result<(), ClusterError> {
+        let Some(after) = self.compared_until.take() else { return Ok(()) };
+        let mut theirs = self.connection.scan_accounts(&after, ACCOUNTS_PER_PAGE).await?;
+        let first = after + "\0";
+        let from = first.clone();
+        let mut ours =
+            actor.store.run_blocking(move |it| it.list_accounts(&from, ACCOUNTS_PER_PAGE)).await?;
+        let page_ends = [
+            theirs.get(ACCOUNTS_PER_PAGE - 1).map(|it| &it.name),
+            ours.get(ACCOUNTS_PER_PAGE - 1).map(|it| &it.name),
+        ];
+        let last = page_ends.into_iter().flatten().min().cloned();
+        theirs.retain(|it| last.as_ref().is_none_or(|last| it.name <= *last));
+        ours.retain(|it| last.as_ref().is_none_or(|last| it.name <= *last));
+        let mut ours =
+            actor.accounts.lock_key_registry().update_page(&first, last.as_deref(), ours);
+        let ids = HashMap::<_, _>::from_iter(theirs.iter().map(|it| (&it.name, it.id)));
+        ours.retain(|it| ids.get(&it.name) != Some(&it.id));
+        let missing = Vec::from_iter(ours.into_iter().map(|it| to_imported_row(it, true)));
+        let mut updates = if missing.is_empty() {
+            Vec::new()
+        } else {
+            self.connection.import_accounts(&missing).await?
         };
-        changes.iter_mut().filter_map(repair).collect()
+        updates.append(&mut theirs);
+        self.apply_accounts(actor, updates).await?;
+        if last.is_some() {
+            actor.accounts.cluster_sync_notifier().notify_one();
+        }
+        self.compared_until = last;
+        Ok(())
+    }
+
+    /// Puts accounts from the database in force, or writes back what they lack.
+    async fn apply_accounts(
+        &mut self,
+        actor: &ClusterActor,
+        updates: Vec<AccountUpdate>,
+    ) -> Result<(), ClusterError> {
+        if updates.is_empty() {
+            return Ok(());
+        }
+        let lookups = updates.iter().map(|it| AccountLookup::Name(it.name.clone()));
+        let unloaded = {
+            let registry = actor.accounts.lock_key_registry();
+            Vec::from_iter(lookups.filter(|it| registry.needs_load(it)))
+        };
+        let read = move |store: &Store| {
+            let stored = unloaded.iter().filter_map(|it| store.find_account(it).transpose());
+            stored.map(|it| it.map(|it| (it.name.clone(), it))).collect()
+        };
+        let stored = actor.store.run_blocking(read).await?;
+        // In memory first, so that a failing disk cannot keep a revoked credential valid.
+        let Reconciliation { repairs, replaced, mut confirmed } = actor
+            .accounts
+            .lock_key_registry()
+            .reconcile(updates, &stored, &|it| self.revoked.contains(it));
+        self.unsaved.confirmed_revocations.append(&mut confirmed);
+        if !replaced.is_empty() {
+            actor
+                .accounts
+                .on_accounts_changed(replaced.iter().filter(|it| it.1.is_none()).map(|it| &it.0));
+        }
+        for (before, after) in replaced {
+            let digests = before.revoked_digests(after.as_ref());
+            if !digests.is_empty()
+                && let Err(error) = actor.store.remember_revoked_keys(digests).await
+            {
+                warn!(%error, "failed to record revoked API keys in the data directory");
+            }
+        }
+        if repairs.is_empty() {
+            return Ok(());
+        }
+        let to_write = |(account, stored_version): (Account, u64)| AccountWriteBack {
+            account: ApiKeyRow::new(&account, account.is_obsolete()),
+            stored_version,
+        };
+        let accounts = repairs.into_iter().map(to_write).collect();
+        let request =
+            WriteBackRequest { cluster: self.cluster.clone(), accounts, ..Default::default() };
+        write_back(actor, &self.connection, &request).await
+    }
+
+    /// Puts `tokens` in force. If this replica's own is not among them, it has been revoked, and is replaced.
+    async fn apply_tokens(
+        &mut self,
+        actor: &ClusterActor,
+        tokens: OwnerTokens,
+    ) -> Result<(), ClusterError> {
+        let is_revoked = !tokens.hashes.contains(&sha256_hex(self.token.as_bytes()));
+        if tokens == self.tokens && !is_revoked {
+            return Ok(());
+        }
+        if is_revoked {
+            self.token = token_file::generate().map_err(ClusterError::new)?;
+            self.unsaved.has_token = true;
+        }
+        (actor.set_tokens)(Some(&self.token), tokens.hashes.clone());
+        actor.accounts.notify_revocation();
+        (self.tokens, self.unsaved.has_tokens) = (tokens, true);
+        if is_revoked {
+            let hashes = vec![sha256_hex(self.token.as_bytes())];
+            let added = self.connection.add_tokens(&OwnerTokens { hashes, ..self.tokens }).await;
+            // Even if that has failed, since a restart would trust the old file.
+            self.save(actor, None).await;
+            added?;
+        }
+        Ok(())
+    }
+
+    /// Writes to the data directory what it lacks, or leaves that to the next sync. `synced_ms` is the time of a complete one.
+    async fn save(&mut self, actor: &ClusterActor, synced_ms: Option<i64>) {
+        if self.unsaved.has_token {
+            let (dir, token) = (actor.data_dir.clone(), self.token.clone());
+            match run_blocking(move || token_file::write(&dir, &token)).await {
+                Ok(()) => self.unsaved.has_token = false,
+                Err(error) => warn!(%error, "failed to save this replica's new token; will retry"),
+            }
+        }
+        if actor.store.current_write_error().is_none()
+            && let Err(error) = self.save_rows(actor, synced_ms).await
+        {
+            warn!(%error, "failed to save the shared accounts in the data directory; will retry");
+        }
+    }
+
+    async fn save_rows(
+        &mut self,
+        actor: &ClusterActor,
+        synced_ms: Option<i64>,
+    ) -> Result<(), StoreError> {
+        let mut batch = KeyValueWriteBatch::default();
+        let synced_ms =
+            synced_ms.filter(|it| it.abs_diff(self.saved_sync_ms) > SYNC_TIME_AGE_MS_MAX);
+        // Queued under the lock, so that a revocation without the database cannot be overtaken by an older copy.
+        let (accounts, write) = {
+            let registry = actor.accounts.lock_key_registry();
+            let accounts = registry.unsaved_accounts().clone();
+            accounts.iter().for_each(|(name, account)| batch.put_account(name, account.as_ref()));
+            if !accounts.is_empty() {
+                batch.put_replica_record(
+                    &self.cluster,
+                    ReplicaRecord::Revision,
+                    &self.cursor.revision,
+                );
+            }
+            if self.unsaved.has_tokens {
+                batch.put_replica_record(&self.cluster, ReplicaRecord::Tokens, &self.tokens);
+            }
+            let unconfirmed = registry.unconfirmed_revocations();
+            for name in &self.unsaved.confirmed_revocations {
+                batch.set_unconfirmed_revocation(name, unconfirmed.contains(name));
+            }
+            if let Some(synced_ms) = synced_ms {
+                batch.put_replica_record(&self.cluster, ReplicaRecord::SyncedMs, &synced_ms);
+            }
+            (accounts, actor.store.queue_rows(batch))
+        };
+        let Ok(result) = timeout(LOCAL_WRITE_TIMEOUT, write).await else { return Ok(()) };
+        result?;
+        self.saved_sync_ms = synced_ms.unwrap_or(self.saved_sync_ms);
+        (self.unsaved.has_tokens, self.unsaved.confirmed_revocations) = (false, Vec::new());
+        if !accounts.is_empty() {
+            actor.accounts.lock_key_registry().mark_accounts_saved(&accounts);
+        }
+        Ok(())
     }
 
     /// Writes the leases to the local store if they have changed, and returns whether they are on disk.
@@ -237,25 +456,15 @@ impl SyncSession {
         self.saved_lease_version = is_saved.then_some(version);
         is_saved
     }
+}
 
-    async fn apply_owner_token(
-        &mut self,
-        actor: &ClusterActor,
-        token: OwnerToken,
-        version: u64,
-    ) -> Result<(), ClusterError> {
-        if self.token.as_ref() == Some(&token) && self.token_version == version {
-            return Ok(());
-        }
-        (actor.set_token)(&token.0);
-        actor.accounts.notify_revocation();
-        (self.token, self.token_version) = (Some(token.clone()), version);
-        let dir = actor.data_dir.clone();
-        run_blocking(move || token_file::write(&dir, &token.0)).await.map_err(ClusterError::new)?;
-        // After the file, or a crash would make the old token look like the latest.
-        let write = actor.store.save_token_version(&self.cluster, version);
-        Ok(timeout(LOCAL_WRITE_TIMEOUT, write).await.unwrap_or(Ok(()))?)
+/// Returns the row for an account that the database may lack. If it lacks one of a replica that `is_member` already, it was
+/// replaced or restored, and keys may have been revoked since.
+fn to_imported_row(mut account: Account, is_member: bool) -> ApiKeyRow {
+    if is_member {
+        account.suspend_keys();
     }
+    ApiKeyRow::new(&account, false)
 }
 
 /// Writes what the database lacks of `request`, and tells the owner if there was anything.
@@ -279,56 +488,4 @@ async fn write_back(
         .iter()
         .for_each(|it| it.post_in_background(json!({ "text": text, "findings": [] })));
     Ok(())
-}
-
-/// Applies changed accounts (`None` if removed) and mirrors them in the local store. If `has_all_keys`, every other account
-/// is removed too.
-async fn apply_api_key_changes(
-    actor: &ClusterActor,
-    changes: HashMap<Digest, Option<Account>>,
-    has_all_keys: bool,
-) -> Result<(), StoreError> {
-    if changes.is_empty() && !has_all_keys {
-        return Ok(());
-    }
-    let ClusterActor { accounts, store, .. } = actor;
-    let is_affected = |account: &&Account| has_all_keys || changes.contains_key(&account.id);
-    let latest = |account: &Account| changes.get(&account.id).and_then(Option::as_ref);
-    let mut before: Vec<_> =
-        accounts.lock_key_registry().accounts().filter(is_affected).cloned().collect();
-    before.iter().filter(|it| latest(it).is_none()).for_each(|it| accounts.remove_account(it));
-    for account in changes.values().flatten() {
-        accounts.insert_account(account.clone());
-        // The account may need a lease.
-        accounts.cluster_sync_notifier().notify_one();
-    }
-    if has_all_keys {
-        // An earlier attempt may have revoked a key only in memory.
-        before =
-            store.run_blocking(|store| store.rows_with_prefix(KeyValueTable::Keys, "")).await?;
-    }
-    for account in &before {
-        let digests = account.revoked_digests(latest(account));
-        if !digests.is_empty() {
-            let without_keys = Account { keys: Vec::new(), ..account.clone() };
-            let remaining = latest(account).unwrap_or(&without_keys);
-            store.persist_api_key_revocation(digests, remaining).await?;
-        }
-    }
-    let removed: Vec<_> = before.iter().filter(|it| latest(it).is_none()).collect();
-    let mut batch = KeyValueWriteBatch::default();
-    removed.iter().for_each(|it| batch.remove(KeyValueTable::Keys, &it.name));
-    changes.values().flatten().for_each(|it| batch.put(KeyValueTable::Keys, &it.name, it));
-    // A later account of the same name may belong to another person.
-    let preference_deletes = removed.iter().filter(|it| it.limits.member.is_none()).map(|it| {
-        store.forget_preferences(
-            PreferenceSubjectId::from_api_key_name(Some(&it.name)),
-            PreferencesToDelete::All,
-        )
-    });
-    let preference_deletes: Vec<_> = preference_deletes.collect();
-    let writes = async {
-        tokio::try_join!(store.write_rows(batch), try_join_all(preference_deletes)).map(drop)
-    };
-    timeout(LOCAL_WRITE_TIMEOUT, writes).await.unwrap_or(Ok(()))
 }

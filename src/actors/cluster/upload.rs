@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_api::requests::ConversationChangeRequest;
 use bizra_cluster::protocol::{
-    Erasure, ErasureSelection, LogSegmentUpload, PendingErasure, PruneRequest, SigningKeyRow,
-    UploadRequest,
+    Erasure, ErasureSelection, LogSegmentUpload, Order, OrderAction, PendingErasure, PruneRequest,
+    SigningKeyRow, UploadRequest,
 };
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
 use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
-use bizra_domain::pattern::document::{DocumentId, DocumentSelection};
+use bizra_domain::pattern::document::DocumentSelection;
 use bizra_domain::personal_data::RemovedAccount;
-use bizra_domain::preference::PreferencesToDelete;
 use bizra_os::clock;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::tlog::Checkpoint;
@@ -24,15 +24,20 @@ use bizra_store::{
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::records::RecordBatch;
 use super::sync::SyncPhase;
 use super::{ClusterActor, ClusterService};
 use crate::messages::addr::Deadline;
 use crate::messages::backend::ConversationsToErase;
 use crate::messages::cluster::ClusterError;
 use crate::messages::personal_data::{cached_conversations_of, wait_for_running_requests};
+use crate::messages::request_records::RecordScope;
 
 /// Timeout of calls to other actors.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for deleting copies of documents.
+const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval at which retention limits are applied to the database.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
@@ -59,7 +64,8 @@ impl UploadSession {
         actor: &ClusterActor,
         notifier: Arc<Notify>,
     ) -> Result<Self, ClusterError> {
-        let connection = actor.settings.listen(NotificationChannel::Upload, notifier).await?;
+        let connection =
+            actor.database.settings().listen(NotificationChannel::Upload, notifier).await?;
         let membership = actor.store.run_blocking(Store::cluster_membership).await?;
         let membership = membership
             .ok_or_else(|| ClusterError::new("this replica has not joined the cluster yet"))?;
@@ -106,7 +112,9 @@ impl UploadSession {
         let first_day =
             self.usage_day.clamp(today.saturating_sub(RETENTION_DAYS), today).saturating_sub(1);
         let mut caches = std::mem::take(&mut self.caches);
+        let tracker = actor.tracker.clone();
         let read = move |store: &Store| {
+            let records = RecordBatch::read(&tracker, store)?;
             let segment = store.export_log_segment(start, &mut caches.0)?;
             let mut last_day = first_day;
             loop {
@@ -114,13 +122,14 @@ impl UploadSession {
                 last_day = *days.end();
                 let usage = store.export_changed_usage(days, &mut caches.1)?;
                 if !usage.is_empty() || last_day == today {
-                    return Ok((segment, usage, last_day, caches));
+                    return Ok((segment, usage, records, last_day, caches));
                 }
             }
         };
-        let (segment, usage);
-        (segment, usage, self.usage_day, self.caches) = actor.store.run_blocking(read).await?;
-        let is_complete = segment.is_last && self.usage_day == today;
+        let (segment, usage, batch, records);
+        (segment, usage, (batch, records), self.usage_day, self.caches) =
+            actor.store.run_blocking(read).await?;
+        let is_complete = segment.is_last && batch.is_last && self.usage_day == today;
         let segment = self.sign_segment(actor, segment).await?;
         let sent_checkpoint = segment.as_ref().map(|it| it.checkpoint.clone());
         let is_compacted = !actor.store.run_blocking(Store::may_hold_erased_data).await?;
@@ -131,9 +140,26 @@ impl UploadSession {
             segment,
             is_complete,
             is_compacted,
+            records: Some(records),
             ..empty_request(&self.membership)
         };
         let response = self.connection.upload(request).await?;
+        for Order { caller, id, action } in response.orders {
+            let scope = caller.map_or(RecordScope::All, RecordScope::Account);
+            let (records, deadline) = (&actor.request_records, Deadline::after(CALL_TIMEOUT));
+            match action {
+                OrderAction::Cancel(account) => {
+                    records.cancel(deadline, scope, id, Some(account)).await?;
+                }
+                OrderAction::ChangeConversation(change) => {
+                    let change: ConversationChangeRequest =
+                        serde_json::from_value(change).map_err(ClusterError::new)?;
+                    // Not every replica has seen the conversation.
+                    let _ = records.change_conversation(deadline, scope, id, change.into()).await?;
+                }
+            }
+        }
+        batch.delete(actor).await?;
         if ![&sent_checkpoint, &self.checkpoint].contains(&&response.checkpoint) {
             // The next session determines whether the cause was a delayed SQL statement or a cloned replica.
             return Err(ClusterError::new(
@@ -152,6 +178,8 @@ impl UploadSession {
                 replica: &actor.replica,
                 now_ms: clock::now_ms(),
                 usage_days: RETENTION_DAYS,
+                request_days: actor.requests.retention_days,
+                requests_max: actor.requests.records_max,
                 age_ms_max: actor.envelope_age_ms_max,
                 pruned_until_ms: actor.store.run_blocking(Store::pruned_until_ms).await?,
             };
@@ -193,9 +221,14 @@ impl UploadSession {
         let (store, cluster) = (&service.actor.store, self.membership.cluster.clone());
         let mut applied: Vec<Erasure> =
             store.run_blocking(move |it| it.applied_erasures(&cluster)).await?;
+        if let ErasureSelection::RemovedAccount(removed) = &erasure.selection {
+            delete_account_data(service, removed).await?;
+        }
+        // Every replica does this, since it may have uploaded more, and the one that was asked may be gone.
+        service.actor.database.erase_account_data(&erasure).await?;
         // One that was written back comes again under a new id.
         if applied.iter().all(|it| it.requested_us != erasure.requested_us) {
-            // A replica that was cut off keeps the answers and conversations from after the erasure was requested.
+            // A replica that was cut off keeps the answers from after the erasure was requested.
             erase_own_data(service, &erasure.selection, clock::now_ms() - age_ms).await?;
             applied.push(erasure);
             store.save_applied_erasures(&self.membership.cluster, &applied).await?;
@@ -220,7 +253,6 @@ async fn erase_own_data(
     let actor = &service.actor;
     let mut cached = ConversationsToErase::All;
     if let ErasureSelection::RemovedAccount(removed) = selection {
-        delete_account_data(service, removed).await?;
         cached = cached_conversations_of(removed.storage_id.as_deref());
     }
     let erased = actor.edge.erase_prompt_cache(Deadline::after(CALL_TIMEOUT), cached).await?;
@@ -238,12 +270,9 @@ async fn erase_own_data(
         let deadline = Deadline::after(CALL_TIMEOUT);
         actor.gossip.forget_evidence(deadline).await?.map_err(ClusterError::new)?;
     }
-    let later =
-        actor.store.run_blocking(move |it| it.conversations_created_after(until_ms)).await?;
-    let kept =
-        later.into_iter().map(|(owner, id)| DocumentId::attachment_folder(owner, &id)).collect();
-    if let Some(attachments) = DocumentSelection::attachments_of(&selection, kept) {
-        let deadline = Deadline::after(CALL_TIMEOUT);
+    // On a replica, this drops its copies of all documents that the database no longer has.
+    if let Some(attachments) = DocumentSelection::attachments_of(&selection) {
+        let deadline = Deadline::after(DOCUMENTS_TIMEOUT);
         actor
             .pattern_memory
             .forget_documents(deadline, attachments)
@@ -263,9 +292,6 @@ async fn delete_account_data(
     // The revocation arrives on another connection. Until it is in force, the account can store more.
     service.sync(SyncPhase::Running).await?;
     wait_for_running_requests(&actor.accounts, &removed.account).await;
-    if let Some(subject) = removed.preference_subject() {
-        actor.store.forget_preferences(subject, PreferencesToDelete::All).await?;
-    }
     let deadline = Deadline::after(CALL_TIMEOUT);
     actor
         .secrets
@@ -275,9 +301,6 @@ async fn delete_account_data(
     let records = actor.request_records.erase_account(deadline, removed.account.clone());
     records.await?.map_err(ClusterError::new)?;
     let Some(storage_id) = &removed.storage_id else { return Ok(()) };
-    let documents = DocumentSelection::Account(storage_id.clone());
-    let result = actor.pattern_memory.forget_documents(deadline, documents).await?;
-    result.map_err(ClusterError::new)?;
     // No time limit: a replica that was cut off has gone on answering, and no later account has this id.
     actor.store.erase_envelopes(EnvelopesToErase::Owner(storage_id.clone()), i64::MAX).await?;
     Ok(())

@@ -103,6 +103,7 @@ impl<'r> ProviderBill<'r> {
                 prompt_nanousd_max,
                 token_nanousd: with_output.saturating_sub(prompt_nanousd_max).div_ceil(1000),
                 output_max,
+                is_overdue: false,
             })
         };
         let hold = tokens.reserve_spending(&server.ledger_name, model, estimate).await?;

@@ -409,7 +409,8 @@ impl RouterService {
         client: ClientIdentity,
         model: &ModelInfo,
     ) -> Result<(), InferenceError> {
-        let upper_bound = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
+        let upper_bound =
+            RequestTokenUpperBound { model: None, input_max: 0, output_max: 1, is_overdue: false };
         self.accounts
             .reserve_token_budget(client, upper_bound)
             .await?

@@ -39,8 +39,10 @@ pub(super) enum PatternWriteJob {
         chunks: Vec<StorePatternInput>,
         chunks_max: usize,
         /// For reindexing: a chunk of the version that `chunks` were made from. The job fails if that was deleted or replaced
-        /// meanwhile, and otherwise keeps its date.
+        /// meanwhile.
         original: Option<Arc<Pattern>>,
+        /// Date of the document, in Unix milliseconds.
+        added_at_ms: i64,
         reply: Reply<Result<DocumentSummary, PatternMemoryError>>,
     },
     /// Deletes the selected documents.
@@ -99,12 +101,12 @@ impl PatternWriteJob {
             {
                 PatternJobOutcome::DocumentStored(Err(PatternError::NotFound(original.id)))
             }
-            Self::ReplaceDocument { document, chunks, chunks_max, original, .. } => {
+            Self::ReplaceDocument { document, chunks, chunks_max, added_at_ms, .. } => {
                 PatternJobOutcome::DocumentStored(table.replace_document(
                     document,
                     chunks,
                     *chunks_max,
-                    original.as_ref().map_or(now_ms, |it| it.learned_at_ms),
+                    *added_at_ms,
                 ))
             }
             Self::ForgetDocuments { selection, .. } => {
@@ -298,6 +300,7 @@ mod tests {
         let store = |table: &mut PatternTable, original| {
             let (document, chunks) = (Arc::clone(&document), vec![chunk.clone()]);
             let job = PatternWriteJob::ReplaceDocument {
+                added_at_ms: 0,
                 document,
                 chunks,
                 chunks_max: 9,

@@ -6,6 +6,7 @@
 //! snapshot of the last durable state and never wait for a write. If the store rejects a change, the table is rolled
 //! back; if the on-disk state is unknown, the table is discarded and reloaded.
 
+mod copies;
 mod documents;
 mod reindex;
 mod search;
@@ -85,7 +86,10 @@ pub struct PatternService {
     retrieval_history: Mutex<RetrievalHistory>,
     search_caches: Mutex<search::SearchCaches>,
     reindexing: Mutex<reindex::ReindexState>,
+    /// Empty on a replica, which reads them from the database each time.
     shares: ArcSwap<Vec<FolderShare>>,
+    /// On a replica, the state of its copies of each account's documents.
+    copies: Mutex<HashMap<String, Arc<AsyncMutex<copies::CopyState>>>>,
     /// Held while `shares` is changed.
     shares_writer: AsyncMutex<()>,
     compute_permits: Arc<Semaphore>,
@@ -121,6 +125,7 @@ impl PatternService {
             search_caches: Mutex::default(),
             reindexing: Mutex::default(),
             shares: ArcSwap::default(),
+            copies: Mutex::default(),
             shares_writer: AsyncMutex::default(),
             compute_permits,
             upload_permits: Semaphore::new(1),

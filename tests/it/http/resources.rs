@@ -95,6 +95,7 @@ pub(crate) async fn start_node() -> RestFixture {
     let (envelope_child, envelope) =
         ChildSpec::for_actor(envelope::NAME, permanent(), SECOND, 64, metrics, move || {
             EnvelopeActor {
+                database: None,
                 identity: signer.clone(),
                 gates: gates.clone(),
                 store: store.clone(),

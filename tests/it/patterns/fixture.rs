@@ -94,6 +94,7 @@ pub(crate) async fn pattern_fixture(setup: PatternSetup) -> PatternFixture {
         store: Arc::clone(&store),
         embedder: Arc::new(NgramEmbedder::default()),
         documents: pattern_memory::DocumentIndexingDependencies {
+            database: None,
             account_chunks_max: 9,
             ..Default::default()
         },

@@ -62,7 +62,7 @@ struct ValidatedGenerateRequest {
 impl PyInferenceHandle {
     /// Returns a copy of this handle whose requests are authenticated with the given API key.
     fn with_key(&self, secret: &str) -> PyResult<Self> {
-        let identity = self.0.handles.accounts.authenticate(secret.as_bytes());
+        let identity = self.0.handles.accounts.authenticate_blocking(secret.as_bytes());
         Ok(Self(self.0.clone(), identity.map_err(|denial| Error::from(ApiError::from(denial)))?))
     }
 

@@ -6,8 +6,8 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 
 use super::{
     ANONYMOUS_CLIENT_ID, Account, ApiKey, ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError,
-    ApiKeyRegistry, KEYS_MAX, KeyChange, KeyName, OWNER_ACCOUNT, client_storage_id,
-    member_account_name,
+    ApiKeyRegistry, KeyChange, KeyName, MEMBER_PREFIX, OWNER_ACCOUNT, client_storage_id,
+    ledger_account_name, member_account_name,
 };
 use crate::pattern::document::MemoryAccessScope;
 use crate::rate::ClientIdentity;
@@ -40,31 +40,24 @@ fn intersection(first: Option<Vec<String>>, second: Option<Vec<String>>) -> Opti
 }
 
 impl ApiKeyRegistry {
-    /// Replaces the accounts with those of `stored`. Keeps the current token usage, because it includes in-flight
-    /// requests.
-    pub fn replace_accounts(&mut self, stored: Self) {
-        self.accounts = stored.accounts;
-        self.names = stored.names;
-        self.clients = stored.clients;
-        self.networks = stored.networks;
-        self.has_had_accounts |= stored.has_had_accounts;
-    }
-
-    /// Iterates over all accounts.
+    /// Iterates over the loaded accounts.
     pub fn accounts(&self) -> impl Iterator<Item = &Account> {
         self.accounts.values()
     }
 
-    /// Looks up an account by name.
+    /// Looks up a loaded account by name.
     ///
     /// # Errors
     /// [`ApiKeyManagementError::Unknown`].
     pub fn account(&self, name: &str) -> Result<&Account, ApiKeyManagementError> {
-        self.accounts().find(|it| it.name == name).ok_or(ApiKeyManagementError::Unknown)
+        let members = self.accounts.range(MEMBER_PREFIX.to_owned()..).map(|it| it.1);
+        let mut candidates =
+            self.accounts.get(&ledger_account_name(name)).into_iter().chain(members);
+        candidates.find(|it| it.name == name).ok_or(ApiKeyManagementError::Unknown)
     }
 
-    /// Adds or replaces an account, as returned by [`Self::plan_change`]. Its former keys stop working.
-    pub fn insert(&mut self, account: Account) {
+    /// Loads or replaces an account. Its former keys stop working.
+    pub(super) fn insert(&mut self, account: Account) {
         self.remove(&account);
         let name = account.ledger_account();
         if account.limits.member.is_none() {
@@ -81,7 +74,7 @@ impl ApiKeyRegistry {
     }
 
     /// Removes an account with its keys.
-    pub fn remove(&mut self, account: &Account) {
+    pub(super) fn remove(&mut self, account: &Account) {
         let Some(stored) = self.accounts.remove(&account.ledger_account()) else { return };
         self.names.remove(&stored.client_identity(&stored.id).without_key());
         for key in stored.keys {
@@ -181,7 +174,7 @@ impl ApiKeyRegistry {
     /// Authenticates a client by its key secret.
     ///
     /// # Errors
-    /// [`ApiKeyDenial::UnknownKey`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
+    /// [`ApiKeyDenial::UnknownKey`], [`ApiKeyDenial::Expired`], [`ApiKeyDenial::Suspended`] or [`ApiKeyDenial::GracePeriodOver`].
     pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientIdentity, ApiKeyDenial> {
         self.authenticate_digest(&domain_separated_digest(secret), now_ms)
     }
@@ -203,6 +196,7 @@ impl ApiKeyRegistry {
         digest: &Digest,
         now_ms: i64,
     ) -> Result<ClientIdentity, ApiKeyDenial> {
+        self.check_grace_period(now_ms)?;
         let (account, key) = self.key_by_digest(digest).ok_or(ApiKeyDenial::UnknownKey)?;
         if key.invited_until_ms.is_some() {
             Err(ApiKeyDenial::UnknownKey)
@@ -229,7 +223,7 @@ impl ApiKeyRegistry {
         client.is_owner() || self.key_for_client(client).is_some_and(is_own)
     }
 
-    /// Returns the account as it is after `caller` makes `change`, without applying it. `digest` is that of a new
+    /// Returns the account, which must be loaded if it exists, as it is after `caller` makes `change`. `digest` is that of a new
     /// secret, for the changes that [issue one](KeyChange::issues_secret).
     ///
     /// # Errors
@@ -274,12 +268,6 @@ impl ApiKeyRegistry {
         {
             return Err(ApiKeyManagementError::Exists(other.name.clone()));
         }
-        // An account without keys counts as one, so that this bounds the accounts too.
-        let size = |account: &Account| account.keys.len().max(1);
-        let added = size(&after).saturating_sub(before.map_or(0, size));
-        if added > 0 && self.accounts().map(size).sum::<usize>() + added > KEYS_MAX {
-            return Err(ApiKeyManagementError::Full);
-        }
         Ok(after)
     }
 
@@ -300,7 +288,8 @@ impl ApiKeyRegistry {
         Some(MemoryAccessScope { id, can_read_patterns: !client.is_api_key_or_federation_peer() })
     }
 
-    /// Whether `id`, made by [`client_storage_id`], belongs to an account that no longer exists.
+    /// Whether `id`, made by [`client_storage_id`], belongs to an account that no longer exists. An account of that name
+    /// must be loaded, if there is one.
     pub fn is_id_of_removed_account(&self, id: &str) -> bool {
         let Some((account, _)) = id.split_once('#') else { return false };
         self.accounts.get(account).is_none_or(|account| account.storage_id() != id)

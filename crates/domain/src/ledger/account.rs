@@ -31,7 +31,12 @@ pub struct Account {
     pub keys: Vec<ApiKey>,
     /// Number of changes so far, with which replicas detect concurrent ones.
     pub version: u64,
+    /// The latest versions, each with a random number. Two copies that disagree on one were changed on both sides of a failover.
+    pub lineage: Vec<(u64, u32)>,
 }
+
+/// Maximum length of [`Account::lineage`].
+const LINEAGE_MAX: usize = 16;
 
 /// Stored form of an account. Before accounts existed, the record was one key and had no `keys`.
 #[derive(Serialize, Deserialize)]
@@ -44,21 +49,31 @@ struct AccountRecord {
     keys: Option<Vec<ApiKey>>,
     #[serde(default)]
     version: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    lineage: Vec<(u64, u32)>,
 }
 
 impl From<AccountRecord> for Account {
     fn from(record: AccountRecord) -> Self {
-        let AccountRecord { name, digest, terms, is_suspended, keys, version } = record;
+        let AccountRecord { name, digest, terms, is_suspended, keys, version, lineage } = record;
         let keys = keys
             .unwrap_or_else(|| vec![ApiKey { is_suspended, ..ApiKey::new(DEFAULT_LABEL, digest) }]);
-        Self { name, id: digest, limits: terms, keys, version }
+        Self { name, id: digest, limits: terms, keys, version, lineage }
     }
 }
 
 impl From<Account> for AccountRecord {
-    fn from(Account { name, id, limits, keys, version }: Account) -> Self {
+    fn from(Account { name, id, limits, keys, version, lineage }: Account) -> Self {
         // An older replica takes the id for a key, whose secret may be revoked by now.
-        Self { name, digest: id, terms: limits, is_suspended: true, keys: Some(keys), version }
+        Self {
+            name,
+            digest: id,
+            terms: limits,
+            is_suspended: true,
+            keys: Some(keys),
+            version,
+            lineage,
+        }
     }
 }
 
@@ -99,7 +114,20 @@ impl Account {
     /// Creates an account with a default key, whose secret has the given digest.
     pub fn new(name: &str, digest: Digest, limits: ApiKeyLimits) -> Self {
         let keys = vec![ApiKey::new(DEFAULT_LABEL, digest)];
-        Self { name: name.to_owned(), id: digest, limits, keys, version: 0 }
+        Self { name: name.to_owned(), id: digest, limits, keys, version: 0, lineage: Vec::new() }
+    }
+
+    /// Parses the stored form. Not generic, so that unoptimized crates run an optimized parser.
+    ///
+    /// # Errors
+    /// If `json` is no account, or has a limit that this version does not know.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
+    /// Whether the account is found by something other than its name or a key, and so must always be loaded.
+    pub fn must_be_loaded(&self) -> bool {
+        self.limits.member.is_some() || self.keys.iter().any(|it| !it.limits.networks.is_empty())
     }
 
     /// Name of this account in the usage ledger.
@@ -151,12 +179,15 @@ impl Account {
     /// Returns what the database should have instead, if it has lost a change.
     ///
     /// A revoked key stays revoked, and otherwise the higher version wins. A key that only one side has is suspended until the
-    /// owner has checked it: the other side may have revoked it, or the key that created it. So are all keys after two different
-    /// changes with one version, which cannot be ordered.
+    /// owner has checked it: the other side may have revoked it, or the key that created it. So are all keys after changes on
+    /// both sides, which cannot be ordered.
+    ///
+    /// `has_revoked_alone` says that the replica has revoked a key without the database. That key may have been rotated since.
     pub fn repaired(
         &self,
         own: Option<&Self>,
         is_revoked: impl Fn(&Digest) -> bool,
+        has_revoked_alone: bool,
     ) -> Option<Self> {
         if self.version == Self::READ_ONLY_VERSION {
             return None;
@@ -174,16 +205,23 @@ impl Account {
             )
         };
         // Replicas from before accounts existed change a record without raising its version from 0.
-        if own.version == self.version && own.version > 0 && content(own) != content(self) {
+        let is_same_version = own.version == self.version && own.version > 0;
+        let conflicts = |(version, stamp): &(u64, u32)| {
+            self.lineage.iter().any(|it| it.0 == *version && it.1 != *stamp)
+        };
+        if (is_same_version || own.lineage.iter().any(conflicts)) && content(own) != content(self) {
             repaired.suspend_keys();
         }
-        if repaired == *self {
+        if repaired == *self && !has_revoked_alone {
             return None;
         }
         for key in &mut repaired.keys {
             let is_on_both_sides = own.keys.iter().any(|it| it.digest == key.digest)
                 && self.keys.iter().any(|it| it.digest == key.digest && !it.is_suspended);
             key.is_suspended |= !is_on_both_sides;
+        }
+        if repaired == *self {
+            return None;
         }
         // A version beyond the replica's own would hide a later one that another replica still has.
         repaired.version = repaired.version.max(self.version + 1);
@@ -240,6 +278,9 @@ impl Account {
             }
             (None, _) => return Err(ApiKeyManagementError::Unknown),
         };
+        account.lineage.drain(..account.lineage.len().saturating_sub(LINEAGE_MAX - 1));
+        let stamp = digest.as_bytes().first_chunk().map_or(0, |it| u32::from_le_bytes(*it));
+        account.lineage.push((account.version, stamp));
         let label = name.label.as_deref();
         let is_named = |key: &ApiKey| label.is_none_or(|it| it == key.label);
         let new_key = ApiKey::new(label.unwrap_or(DEFAULT_LABEL), digest);

@@ -1,7 +1,7 @@
 //! Enforces the quotas and rate limits of accounts and their keys.
 //!
-//! Tokens are reserved before a request and settled after it. A request is admitted while spent plus reserved tokens
-//! are below the budget, so a budget is overrun by less than one reservation.
+//! Tokens are reserved before a request and settled after it. A request is admitted if its reservation fits beside the
+//! others. One that needs more than is left runs alone, so a budget is overrun by at most one prompt.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -10,7 +10,8 @@ use bizra_proof::digest::Digest;
 use bizra_proof::envelope::format_timestamp;
 use ipnet::IpNet;
 
-use super::lease::SharedQuotas;
+use super::cache::AccountCache;
+use super::lease::{BudgetRest, SharedQuotas, admit};
 use super::spending::Spending;
 use super::{
     Account, ApiKeyLimits, BudgetStatus, DAY_MS, LedgerEntry, parent_account, utc_days_since_epoch,
@@ -28,6 +29,8 @@ pub struct RequestTokenUpperBound<'a> {
     pub input_max: usize,
     /// Maximum completion tokens.
     pub output_max: usize,
+    /// Whether the request has waited so long that a shorter answer is better than waiting on.
+    pub is_overdue: bool,
 }
 
 /// Tokens reserved for one request, and the limits that apply to it.
@@ -45,7 +48,7 @@ pub struct TokenReservation {
     pub input_max: usize,
     /// Maximum completion tokens: as requested, capped at the remaining budget.
     pub output_max: usize,
-    /// Tokens left of the tightest daily budget before this request; `u64::MAX` or close to it without a budget.
+    /// Tokens left of the tightest daily budget before this request; `u64::MAX` without a budget.
     pub budget_left: u64,
     /// Whether an answer without a limit could exceed the rest of a budget.
     pub is_budget_tight: bool,
@@ -76,6 +79,14 @@ pub enum ApiKeyDenial {
         "this API key is suspended because the node was restored from a backup; the node's owner can run: bizra keys confirm"
     )]
     Suspended,
+    /// This replica has been without its database for longer than its grace period.
+    #[error(
+        "this replica has not reached PostgreSQL for too long to know which credentials were revoked; retry later"
+    )]
+    GracePeriodOver,
+    /// The account could not be read from the store.
+    #[error("the API keys cannot be read; the node's owner can run: bizra health")]
+    Unreadable,
     /// The key is restricted to these models.
     #[error("this API key may not use the requested model; allowed models: {}", .0.join(", "))]
     ModelNotAllowed(Vec<String>),
@@ -136,7 +147,8 @@ impl ApiKeyDenial {
             Self::ModelNotAllowed(_) => "MODEL_NOT_ALLOWED",
             Self::RateLimited(_) => "KEY_RATE_LIMITED",
             Self::BudgetReserved | Self::LeasePending | Self::LeaseStranded => "BUDGET_RESERVED",
-            Self::LeaseUnavailable => "CLUSTER_UNAVAILABLE",
+            Self::LeaseUnavailable | Self::GracePeriodOver => "CLUSTER_UNAVAILABLE",
+            Self::Unreadable => "STORE_UNAVAILABLE",
             Self::BudgetSpent { .. } | Self::SpendingLimit { .. } => "BUDGET_SPENT",
             Self::UnknownPrice(_) => "PRICE_UNKNOWN",
         }
@@ -152,16 +164,17 @@ pub(super) struct AccountQuotaState {
     pub(super) full_at_us: i64,
     /// Number of requests that were counted against the rate limit here, but not yet reported to the other replicas.
     pub(super) unreported_requests: u64,
-    /// Whether a request has needed more tokens than this replica's share (lease) of the budget since the last sync
-    /// with the cluster database.
-    pub(super) has_lease_waiters: bool,
+    /// Size of the lease that the requests which have waited since the last sync need; 0 if there were none.
+    pub(super) needed_lease: u64,
 }
 
-/// Accounts with their API keys, and their spending for the current day.
+/// The accounts that are in use, with their API keys and their spending for the current day.
 #[derive(Debug, Default)]
 pub struct ApiKeyRegistry {
-    /// Accounts by their name in the usage ledger.
+    /// Loaded accounts by their name in the usage ledger.
     pub(super) accounts: BTreeMap<String, Account>,
+    /// Their relation to the accounts in the store.
+    pub(super) cache: AccountCache,
     /// Index into `accounts` by [`ClientIdentity::without_key`]. Like the next two, it omits federation members.
     pub(super) names: HashMap<ClientIdentity, String>,
     /// Index into `accounts` by the digest of each key.
@@ -173,7 +186,7 @@ pub struct ApiKeyRegistry {
     day: u32,
     pub(super) today: HashMap<String, AccountQuotaState>,
     /// Day and spending that `today` replaced, for a clock that jumps to another day and is then corrected.
-    previous: (u32, HashMap<String, AccountQuotaState>),
+    pub(super) previous: (u32, HashMap<String, AccountQuotaState>),
     /// Default limits for federation members that have no API key of their own.
     default_peer_limits: ApiKeyLimits,
     /// This replica's shares of the token budgets, and the other replicas' token usage; `None` unless this node is a
@@ -249,7 +262,9 @@ impl ApiKeyRegistry {
     fn reserve_and_count(
         &mut self,
         client: ClientIdentity,
-        RequestTokenUpperBound { model, input_max, output_max }: RequestTokenUpperBound<'_>,
+        RequestTokenUpperBound { model, input_max, output_max, is_overdue }: RequestTokenUpperBound<
+            '_,
+        >,
         counts_toward_rate_limit: bool,
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
@@ -278,16 +293,29 @@ impl ApiKeyRegistry {
         };
         // The account comes last, so that it also checks the key's default or fallback model.
         let key_quota = key_quota.as_ref().map(|(name, limits)| (name, Some(limits)));
-        let mut admitted = Vec::new();
+        let (mut admitted, mut budgets) = (Vec::new(), Vec::new());
         for (name, limits) in key_quota.into_iter().chain([(&account, account_limits)]) {
             let usage = self.today.entry(name.clone()).or_default();
             let mut full_at_us = None;
             if let Some(limits) = limits {
-                enforce_models_and_budget(limits, shared, name, usage, &mut reservation, now_ms)?;
+                let rest = apply_limits(
+                    limits,
+                    shared,
+                    name,
+                    usage,
+                    &mut reservation,
+                    is_overdue,
+                    now_ms,
+                )?;
+                budgets.extend(rest.map(|it| (name, it)));
                 full_at_us = check_rate_limit(limits, shared, usage, now_ms)?;
             }
             admitted.push((name, full_at_us));
         }
+        admit(&budgets, reservation.reserved_tokens(), |name, lease| {
+            let usage = self.today.entry((*name).clone()).or_default();
+            usage.needed_lease = usage.needed_lease.max(lease);
+        })?;
         for (name, full_at_us) in admitted {
             let Some(usage) = self.today.get_mut(name) else { continue };
             usage.reserved += reservation.reserved_tokens();
@@ -310,7 +338,8 @@ impl ApiKeyRegistry {
         counts_toward_rate_limit: bool,
         now_ms: i64,
     ) -> Result<(), ApiKeyDenial> {
-        let estimate = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
+        let estimate =
+            RequestTokenUpperBound { model: None, input_max: 0, output_max: 1, is_overdue: false };
         match self.reserve_and_count(client, estimate, counts_toward_rate_limit, now_ms) {
             Ok(reservation) => self.settle_reservation(&reservation, 0),
             Err(ApiKeyDenial::BudgetReserved | ApiKeyDenial::LeasePending) => {}
@@ -339,15 +368,17 @@ pub(super) fn request_interval_us(requests_per_minute: u32) -> i64 {
     MINUTE_US / i64::from(requests_per_minute.max(1))
 }
 
-/// Applies the expiry, allowed models and daily budget of the account or subaccount `name` to a reservation.
-fn enforce_models_and_budget(
+/// Applies the expiry, allowed models and daily budget of the account or subaccount `name` to a reservation. Returns the
+/// rest of that budget, if the request is charged to one.
+fn apply_limits(
     limits: &ApiKeyLimits,
     shared: Option<&SharedQuotas>,
     name: &str,
-    daily_usage: &mut AccountQuotaState,
+    daily_usage: &AccountQuotaState,
     reservation: &mut TokenReservation,
+    is_overdue: bool,
     now_ms: i64,
-) -> Result<(), ApiKeyDenial> {
+) -> Result<Option<BudgetRest>, ApiKeyDenial> {
     match &reservation.model {
         _ if limits.is_expired(now_ms) => return Err(ApiKeyDenial::Expired),
         Some(model) if limits.allowed_models().is_some_and(|allowed| !allowed.contains(model)) => {
@@ -356,35 +387,37 @@ fn enforce_models_and_budget(
         Some(_) => {}
         None => reservation.model = limits.models.first().cloned(),
     }
-    let budget = limits.tokens_per_day.unwrap_or(u64::MAX);
-    let leased = limits.tokens_per_day.and(shared);
-    let quota = leased.map(|it| it.get(reservation.day, name)).unwrap_or_default();
+    let Some(budget) = limits.tokens_per_day else { return Ok(None) };
+    let quota = shared.map(|it| it.get(reservation.day, name)).unwrap_or_default();
     let unspent = budget.saturating_sub(daily_usage.spent + quota.spent_elsewhere);
     match unspent.saturating_sub(quota.stranded) {
         // No fallback for models that generate no tokens, such as embedders.
         0 if limits.fallback_model.is_some() && reservation.output_max > 0 => {
-            reservation.model.clone_from(&limits.fallback_model)
+            reservation.model.clone_from(&limits.fallback_model);
+            Ok(None)
         }
-        0 if unspent > 0 => return Err(ApiKeyDenial::LeaseStranded),
+        0 if unspent > 0 => Err(ApiKeyDenial::LeaseStranded),
         0 => {
             let renews_ms = (i64::from(reservation.day) + 1) * DAY_MS;
             let (renews_at, wait) = (
                 format_timestamp(renews_ms).unwrap_or_default(),
                 Duration::from_millis(renews_ms.abs_diff(now_ms)),
             );
-            return Err(ApiKeyDenial::BudgetSpent { budget, renews_at, wait });
+            Err(ApiKeyDenial::BudgetSpent { budget, renews_at, wait })
         }
-        remaining if remaining <= daily_usage.reserved => return Err(ApiKeyDenial::BudgetReserved),
-        remaining => {
-            leased.map_or(Ok(()), |it| it.check_lease(quota, daily_usage, now_ms))?;
-            reservation.budget_left = reservation.budget_left.min(remaining);
-            let needed = UNLIMITED_ANSWER_TOKENS.saturating_add(reservation.input_max as u64);
-            reservation.is_budget_tight |= remaining - daily_usage.reserved < needed;
+        left => {
+            let rest = BudgetRest::new(left, daily_usage, shared.map(|it| (it, quota)), now_ms);
+            let input = reservation.input_max as u64;
+            let reduced = rest.reduced_limit(is_overdue).and_then(|it| it.checked_sub(input));
+            let output = reduced.filter(|it| *it > 0).unwrap_or(left);
+            reservation.budget_left = reservation.budget_left.min(left);
+            reservation.is_budget_tight |= output.saturating_sub(daily_usage.reserved)
+                < UNLIMITED_ANSWER_TOKENS.saturating_add(input);
             reservation.output_max =
-                reservation.output_max.min(remaining.try_into().unwrap_or(usize::MAX))
+                reservation.output_max.min(output.try_into().unwrap_or(usize::MAX));
+            Ok(Some(rest))
         }
     }
-    Ok(())
 }
 
 /// Returns the rate limiter's state after one more request, without counting it; `None` if there is no rate limit.

@@ -19,8 +19,6 @@ use crate::request_record::repetition::LoopPolicy;
 pub const KEY_PREFIX: &str = "bizra-key-";
 /// Prefix of the code in an invitation to an account.
 pub const INVITATION_PREFIX: &str = "bizra-link-";
-/// Maximum number of API keys per node.
-pub const KEYS_MAX: usize = 4096;
 /// Maximum number of API keys per account.
 pub const KEYS_PER_ACCOUNT_MAX: usize = 32;
 /// Label of the key that is created together with an account.
@@ -241,10 +239,8 @@ pub enum ApiKeyManagementError {
     /// No key has this name.
     #[error("API key not found; to list the keys, run: bizra keys")]
     Unknown,
-    /// The node already has [`KEYS_MAX`] keys, or the account [`KEYS_PER_ACCOUNT_MAX`].
-    #[error(
-        "the limit of {KEYS_PER_ACCOUNT_MAX} API keys per account or {KEYS_MAX} per node is reached; revoke a key or remove an account"
-    )]
+    /// The account already has [`KEYS_PER_ACCOUNT_MAX`] keys.
+    #[error("the limit of {KEYS_PER_ACCOUNT_MAX} API keys per account is reached; revoke a key")]
     Full,
     /// The caller may not make this change.
     #[error(

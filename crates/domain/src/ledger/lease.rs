@@ -1,15 +1,18 @@
 //! Budgets, in tokens and in money, that replicas share through leases (the escrow method: O'Neil, 1986).
 //!
 //! A lease is an upper bound on one replica's spending for one account and day. The database keeps the sum of the leases
-//! within the budget, and a replica admits a request only while it is below its lease. So a budget is overrun by less than
-//! one reservation per replica, whichever replicas crash or are cut off.
+//! within the budget, and a replica admits a request only if its lease covers the reservation, or all that is left of the
+//! budget. So a budget is overrun by at most one prompt, whichever replicas crash or are cut off.
+//!
+//! A replica leases a budget from its first use, somewhat ahead of demand. While another one needs more than is free, it
+//! keeps only what it has spent or reserved.
 
 use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
 use super::budget::{AccountQuotaState, request_interval_us};
-use super::{ApiKeyDenial, ApiKeyLimits, ApiKeyRegistry, utc_days_since_epoch};
+use super::{Account, ApiKeyDenial, ApiKeyLimits, ApiKeyRegistry, utc_days_since_epoch};
 
 /// Time before midnight UTC from which the next day's budgets are leased too, in milliseconds.
 const PREFETCH_MS: i64 = 3_600_000;
@@ -36,6 +39,10 @@ pub struct ReplicaUsageReport {
     /// one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<u64>,
+    /// Lease that a waiting request needs. It is granted only whole, since replicas that each held a part would wait for
+    /// each other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub needed: Option<u64>,
     /// Size of a budget in money, which the database does not store. The other amounts are then in billionths of a
     /// US dollar too, and `day` is the last of the budget's period.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,6 +65,8 @@ pub struct QuotaUpdate {
     pub requests_elsewhere: u64,
     /// Tokens leased to unreachable replicas, which may or may not have spent them.
     pub stranded: u64,
+    /// Whether a request on any live replica waits for more than is free.
+    pub is_contended: bool,
 }
 
 /// A replica's local copy of one account's shared token budget state for one day; see [`QuotaUpdate`] for the counters.
@@ -71,6 +80,82 @@ pub(super) struct Quota {
     reported: u64,
     /// Whether the cluster database has confirmed this replica's token allowance (`granted`) since it last connected.
     is_confirmed: bool,
+    is_contended: bool,
+    /// Whether the last report named a waiting request.
+    has_waiters: bool,
+    /// The latest [`SharedQuotas::round`] in which this quota was in use.
+    round: u64,
+}
+
+/// The part of one budget that one request may use.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BudgetRest {
+    /// The amount that is neither spent nor stranded.
+    left: u64,
+    usage: AccountQuotaState,
+    /// This replica's lease; `None` on a single node.
+    granted: Option<u64>,
+    is_offline: bool,
+}
+
+impl BudgetRest {
+    pub(super) fn new(
+        left: u64,
+        usage: &AccountQuotaState,
+        lease: Option<(&SharedQuotas, Quota)>,
+        now_ms: i64,
+    ) -> Self {
+        let is_offline = lease.is_some_and(|it| now_ms.abs_diff(it.0.synced_ms) > OFFLINE_AFTER_MS);
+        Self { left, usage: *usage, granted: lease.map(|it| it.1.granted), is_offline }
+    }
+
+    /// Returns the amount that a request's answer should be shortened to fit, if that is less than what is left: the rest of a
+    /// lease that cannot grow, or, if the request `is_overdue`, what is free but at least half.
+    pub(super) fn reduced_limit(&self, is_overdue: bool) -> Option<u64> {
+        let unspent =
+            self.granted.map_or(self.left, |it| it.saturating_sub(self.usage.spent).min(self.left));
+        let share = unspent.saturating_sub(self.usage.reserved).max(self.left / 2);
+        self.offline_limit().or((is_overdue && share < self.left).then_some(share))
+    }
+
+    /// Returns the unspent part of the lease, if it is less than the budget's and cannot grow.
+    fn offline_limit(&self) -> Option<u64> {
+        let unspent = self.granted?.saturating_sub(self.usage.spent);
+        (self.is_offline && unspent < self.left).then_some(unspent)
+    }
+
+    fn share_of(&self, amount: u64) -> u64 {
+        amount.min(self.left).max(1)
+    }
+
+    fn needed_lease(&self, amount: u64) -> u64 {
+        self.usage.spent.saturating_add(self.usage.reserved).saturating_add(self.share_of(amount))
+    }
+}
+
+/// Checks that `amount` can be reserved from each of `budgets`. If a lease is too small, passes the sizes that the request
+/// needs to `request_lease`.
+///
+/// Callers list budgets from the narrowest to the widest. Leases are acquired in that order, which rules out a deadlock.
+pub(super) fn admit<K>(
+    budgets: &[(K, BudgetRest)],
+    amount: u64,
+    mut request_lease: impl FnMut(&K, u64),
+) -> Result<(), ApiKeyDenial> {
+    let mut rests = budgets.iter().map(|it| &it.1);
+    if rests.clone().any(|it| it.usage.reserved.saturating_add(it.share_of(amount)) > it.left) {
+        return Err(ApiKeyDenial::BudgetReserved);
+    }
+    let is_too_small =
+        |rest: &BudgetRest| rest.granted.is_some_and(|it| it < rest.needed_lease(amount));
+    let Some(index) = rests.position(is_too_small) else { return Ok(()) };
+    budgets[..=index].iter().for_each(|(key, rest)| request_lease(key, rest.needed_lease(amount)));
+    let rest = &budgets[index].1;
+    Err(match rest.offline_limit() {
+        _ if !rest.is_offline => ApiKeyDenial::LeasePending,
+        Some(limit) if limit < rest.share_of(amount) => ApiKeyDenial::LeaseUnavailable,
+        _ => ApiKeyDenial::BudgetReserved,
+    })
 }
 
 /// A replica's view of the budgets and rate limits that it shares with the others.
@@ -84,29 +169,14 @@ pub(super) struct SharedQuotas {
     is_reconnecting: bool,
     /// Version number that is incremented whenever this replica's share (lease) of any token budget changes.
     lease_version: u64,
+    /// Number of times that reports were taken.
+    round: u64,
+    is_any_contended: bool,
 }
 
 impl SharedQuotas {
     pub(super) fn get(&self, day: u32, account: &str) -> Quota {
         self.days.get(&day).and_then(|it| it.get(account)).copied().unwrap_or_default()
-    }
-
-    /// Checks that `usage` is below its lease, and otherwise asks for a larger one.
-    pub(super) fn check_lease(
-        &self,
-        lease: Quota,
-        usage: &mut AccountQuotaState,
-        now_ms: i64,
-    ) -> Result<(), ApiKeyDenial> {
-        if lease.granted > usage.spent.saturating_add(usage.reserved) {
-            return Ok(());
-        }
-        usage.has_lease_waiters = true;
-        Err(match now_ms.abs_diff(self.synced_ms) > OFFLINE_AFTER_MS {
-            false => ApiKeyDenial::LeasePending,
-            true if lease.granted > usage.spent => ApiKeyDenial::BudgetReserved,
-            true => ApiKeyDenial::LeaseUnavailable,
-        })
     }
 
     /// Returns what has changed of one quota, if anything. With a `budget`, also adjusts its lease.
@@ -127,16 +197,14 @@ impl SharedQuotas {
         let usage = usage.unwrap_or(&mut no_usage);
         let (spent, committed) = (usage.spent, usage.spent + usage.reserved);
         let requests = std::mem::take(&mut usage.unreported_requests);
-        let has_waiters = std::mem::take(&mut usage.has_lease_waiters);
-        let lease = budget.and_then(|budget| {
-            quota.desired_lease_tokens(
-                budget,
-                days_in_period,
-                committed,
-                self.replicas,
-                has_waiters,
-            )
-        });
+        let needed = Some(std::mem::take(&mut usage.needed_lease)).filter(|it| *it > 0);
+        // The database must hear that a wait has ended.
+        quota.is_confirmed &= !std::mem::replace(&mut quota.has_waiters, needed.is_some());
+        quota.round = self.round;
+        let lease = match budget {
+            Some(it) => quota.desired_lease(it, days_in_period, committed, self.replicas, needed),
+            None => (quota.granted > committed).then_some(committed),
+        };
         if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
             quota.granted = smaller;
             self.lease_version += 1;
@@ -148,6 +216,7 @@ impl SharedQuotas {
             spent,
             requests,
             lease,
+            needed: lease.and(needed),
             budget: None,
         })
     }
@@ -159,48 +228,46 @@ impl Quota {
     ///
     /// Together the replicas lease only about half of the remaining budget, which leaves the rest for any that become
     /// busy. The shares shrink as the budget runs out.
-    fn desired_lease_tokens(
+    fn desired_lease(
         &self,
         budget: u64,
         days_in_period: u64,
         spent_and_reserved: u64,
         replicas: u32,
-        has_waiting_requests: bool,
+        needed: Option<u64>,
     ) -> Option<u64> {
         let remaining =
             budget.saturating_sub(self.spent_elsewhere + self.stranded + spent_and_reserved);
-        let slice = match has_waiting_requests {
-            true => remaining.div_ceil(2),
-            false => remaining / (2 * u64::from(replicas.max(1))),
+        let slice = match needed {
+            _ if self.is_contended => 0,
+            Some(_) => remaining.div_ceil(2),
+            None => remaining / (2 * u64::from(replicas.max(1))),
         };
         // A replica that is lost strands its share until the period ends.
         let slice = slice.min(budget.div_ceil(days_in_period));
+        if let Some(needed) = needed {
+            // Kept for a request that waits for a wider budget.
+            let kept = if self.granted >= needed { needed } else { 0 };
+            return Some(kept.max(spent_and_reserved + slice));
+        }
         let unused = self.granted.saturating_sub(spent_and_reserved);
         let is_adequate = self.is_confirmed && (slice.div_ceil(2)..=2 * slice).contains(&unused);
         (!is_adequate).then_some(spent_and_reserved + slice)
     }
 }
 
-/// The limits of an account or key that replicas must share.
-struct SharedLimits {
-    tokens_per_day: Option<u64>,
-    requests_per_minute: Option<u32>,
+/// Returns the limits of the account or subaccount with this name in the usage ledger.
+pub(super) fn limits_of<'a>(
+    accounts: &'a BTreeMap<String, Account>,
+    name: &str,
+) -> Option<&'a ApiKeyLimits> {
+    match name.split_once('/') {
+        Some((account, label)) => Some(&accounts.get(account)?.key(label)?.limits),
+        None => Some(&accounts.get(name)?.limits),
+    }
 }
 
 impl ApiKeyRegistry {
-    /// Returns the limits of every account and subaccount, by its name in the usage ledger.
-    fn limits_by_quota(&self) -> BTreeMap<String, SharedLimits> {
-        let quotas = self.accounts.iter().flat_map(|(name, account)| {
-            let keys = account.keys.iter();
-            let keys = keys.filter_map(|key| Some((account.ledger_subaccount(key)?, &key.limits)));
-            keys.chain([(name.clone(), &account.limits)])
-        });
-        let shared = |&ApiKeyLimits { tokens_per_day, requests_per_minute, .. }: &ApiKeyLimits| {
-            SharedLimits { tokens_per_day, requests_per_minute }
-        };
-        quotas.map(|(name, limits)| (name, shared(limits))).collect()
-    }
-
     /// Enables cluster mode, in which API keys can spend only this replica's shares (`leases`) of their daily token
     /// budgets.
     #[must_use]
@@ -248,11 +315,11 @@ impl ApiKeyRegistry {
     ) -> Vec<ReplicaUsageReport> {
         let today = self.roll_over_day(now_ms);
         let mut reports = Vec::new();
-        let all_limits = self.limits_by_quota();
         let days = today..=utc_days_since_epoch(now_ms + PREFETCH_MS);
         let spending = self.spending.usage.keys().filter(|it| it.last_day >= today);
         let mut spending: BTreeMap<_, _> = spending.map(|it| (it.clone(), None)).collect();
         let budgets = days.clone().flat_map(|day| self.spending_limits(day));
+        let budgets = budgets.filter(|(quota, _)| self.spending.is_in_use(quota, today));
         spending.extend(budgets.map(|(quota, limit)| (quota, Some(limit))));
         let Some(shared) = &mut self.shared else { return reports };
         shared.days.retain(|day, _| *day >= today);
@@ -260,12 +327,19 @@ impl ApiKeyRegistry {
             shared.days.clear();
             shared.lease_version += 1;
         }
-        for day in days {
-            for (account, limits) in &all_limits {
-                let usage = self.today.get_mut(account).filter(|_| day == today);
-                let budget = limits.tokens_per_day.filter(|_| !is_stopping);
-                reports.extend(shared.take_report(day, account, budget, 1, usage));
-            }
+        shared.round += 1;
+        let mut report_tokens = |day, name: &str, usage: Option<&mut AccountQuotaState>| {
+            let Some(limits) = limits_of(&self.accounts, name) else { return };
+            let budget = limits.tokens_per_day.filter(|_| !is_stopping);
+            reports.extend(shared.take_report(day, name, budget, 1, usage));
+        };
+        for (name, usage) in &mut self.today {
+            report_tokens(today, name, Some(usage));
+            days.clone().skip(1).for_each(|day| report_tokens(day, name, None));
+        }
+        let yesterday = self.previous.1.keys().filter(|_| self.previous.0 + 1 == today);
+        for name in yesterday.filter(|it| !self.today.contains_key(*it)) {
+            report_tokens(today, name, None);
         }
         for (quota, budget) in spending {
             let (usage, budget) =
@@ -279,13 +353,17 @@ impl ApiKeyRegistry {
             );
             reports.extend(report.map(|it| ReplicaUsageReport { budget, ..it }));
         }
+        let held = shared.days.iter().flat_map(|(day, it)| it.iter().map(move |it| (*day, it)));
+        let idle = held.filter(|(_, (_, quota))| quota.granted > 0 && quota.round != shared.round);
+        for (day, name) in Vec::from_iter(idle.map(|(day, (name, _))| (day, name.clone()))) {
+            reports.extend(shared.take_report(day, &name, None, 1, None));
+        }
         reports
     }
 
     /// Stores the token allowances and the other replicas' usage that the cluster database returned. `replicas` is the
     /// number of live replicas.
     pub fn apply_quota_updates(&mut self, updates: Vec<QuotaUpdate>, replicas: u32, now_ms: i64) {
-        let all_limits = if updates.is_empty() { BTreeMap::new() } else { self.limits_by_quota() };
         let Some(shared) = &mut self.shared else { return };
         for update in updates {
             let QuotaUpdate {
@@ -295,12 +373,14 @@ impl ApiKeyRegistry {
                 spent_elsewhere,
                 requests_elsewhere,
                 stranded,
+                is_contended,
             } = update;
             let before = shared.get(day, &account);
             let requests = requests_elsewhere.saturating_sub(before.requests_elsewhere);
             if requests > 0
                 && !shared.is_reconnecting
-                && let Some(limit) = all_limits.get(&account).and_then(|it| it.requests_per_minute)
+                && let Some(limit) =
+                    limits_of(&self.accounts, &account).and_then(|it| it.requests_per_minute)
             {
                 let cost_us = request_interval_us(limit).saturating_mul(requests.cast_signed());
                 let usage = self.today.entry(account.clone()).or_default();
@@ -312,12 +392,20 @@ impl ApiKeyRegistry {
                 spent_elsewhere,
                 requests_elsewhere,
                 stranded,
+                is_contended,
                 is_confirmed: true,
                 ..before
             };
             shared.days.entry(day).or_default().insert(account, quota);
         }
         (shared.replicas, shared.synced_ms, shared.is_reconnecting) = (replicas, now_ms, false);
+        shared.is_any_contended =
+            shared.days.values().flat_map(HashMap::values).any(|it| it.is_contended);
+    }
+
+    /// Whether a request on some replica waits for a lease, so that what becomes free should be released at once.
+    pub fn has_contended_leases(&self) -> bool {
+        self.shared.as_ref().is_some_and(|it| it.is_any_contended)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Budgets in money, per day and per month, for a key, an account, a provider and the node.
 //!
-//! Each call of a provider reserves an upper bound of its cost, and settles it afterwards. A call is admitted while
-//! spent plus reserved money is below every budget, so a budget is overrun by less than one reservation.
+//! Each call of a provider reserves an upper bound of its cost, and settles it afterwards. A call is admitted if
+//! that fits beside the other reservations in every budget. One that needs more than is left runs alone, with a shorter answer.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::budget::AccountQuotaState;
+use super::lease::{BudgetRest, admit, limits_of};
 use super::{
     ApiKeyDenial, ApiKeyLimits, ApiKeyRegistry, DAY_MS, LedgerEntry, SUPPLY_ACCOUNT,
     parent_account, utc_days_since_epoch,
@@ -128,6 +129,8 @@ pub struct CostEstimate {
     pub token_nanousd: u64,
     /// Maximum number of output tokens.
     pub output_max: u64,
+    /// Whether the call has waited so long that a shorter answer is better than waiting on.
+    pub is_overdue: bool,
 }
 
 impl CostEstimate {
@@ -208,6 +211,15 @@ impl Spending {
         }
     }
 
+    /// Whether the budget of `quota` is the node's or a provider's, or was used today or yesterday.
+    pub(super) fn is_in_use(&self, quota: &SpendingQuota, today: u32) -> bool {
+        let was_used =
+            |day| self.usage.contains_key(&SpendingQuota::of_scope(&quota.scope, day)[0]);
+        self.configured.contains_key(&quota.scope)
+            || was_used(today)
+            || was_used(today.saturating_sub(1))
+    }
+
     /// Forgets the month before the last. By that range only, so that a clock briefly years ahead renews no budget.
     fn forget_old_periods(&mut self, today: u32) {
         let old = today.saturating_sub(93)..today.saturating_sub(31);
@@ -229,23 +241,13 @@ impl ApiKeyRegistry {
 
     fn spending_limit(&self, quota: &SpendingQuota) -> Option<u64> {
         let scope = quota.scope.as_str();
-        let of_account = || {
-            let account = self.accounts.get(parent_account(scope).unwrap_or(scope))?;
-            let mut keys = account.keys.iter();
-            match parent_account(scope) {
-                None => Some(&account.limits),
-                Some(_) => keys
-                    .find(|it| account.ledger_subaccount(it).as_deref() == Some(scope))
-                    .map(|it| &it.limits),
-            }
-        };
         quota.limit(
             self.spending
                 .configured
                 .get(scope)
                 .or(self.spending.retired.get(scope))
                 .copied()
-                .or_else(|| of_account().map(Into::into))?,
+                .or_else(|| limits_of(&self.accounts, scope).map(Into::into))?,
         )
     }
 
@@ -276,7 +278,7 @@ impl ApiKeyRegistry {
         }
     }
 
-    /// Returns every budget in money with its use.
+    /// Returns the budgets in money of the node, its providers and the loaded accounts, with their use.
     pub fn budget_statuses(&self, now_ms: i64) -> Vec<BudgetStatus> {
         let limits = self.spending_limits(utc_days_since_epoch(now_ms));
         limits.iter().map(|(quota, limit)| self.budget_status(quota, *limit)).collect()
@@ -299,7 +301,7 @@ impl ApiKeyRegistry {
         self.spending.forget_old_periods(day);
         let quotas = SpendingQuota::of_charge(account, machine, day);
         let mut reservation = SpendingReservation { day, nanousd: 0, output_limit: None, quotas };
-        let (mut left_min, mut reason_to_wait) = (None::<u64>, None);
+        let (mut left_min, mut budgets, mut is_stranded) = (None::<u64>, Vec::new(), false);
         for quota in &reservation.quotas {
             let Some(limit) = self.spending_limit(quota) else { continue };
             let estimate = estimate.ok_or_else(|| ApiKeyDenial::UnknownPrice(model.to_owned()))?;
@@ -322,16 +324,20 @@ impl ApiKeyRegistry {
                 self.shared.as_ref().map(|it| (it, it.get(quota.last_day, &quota.lease_name())));
             let left = unspent.saturating_sub(lease.map_or(0, |(_, it)| it.stranded));
             let usage = self.spending.usage.entry(quota.clone()).or_default();
-            let denial = match lease {
-                _ if left < needed => Some(ApiKeyDenial::LeaseStranded),
-                _ if left <= usage.reserved => Some(ApiKeyDenial::BudgetReserved),
-                Some((shared, lease)) => shared.check_lease(lease, usage, now_ms).err(),
-                None => None,
-            };
-            reason_to_wait = reason_to_wait.or(denial);
+            let rest = BudgetRest::new(left, usage, lease, now_ms);
+            is_stranded |= left < needed;
+            // Other accounts need the budget of the node or of a provider too.
+            let takes_all = self.spending.configured.contains_key(&quota.scope)
+                && estimate.cost(estimate.prompt_nanousd_max, estimate.output_max) > left;
+            let limits = [rest.reduced_limit(estimate.is_overdue), takes_all.then_some(left / 2)];
+            let left =
+                limits.into_iter().flatten().filter(|it| *it >= needed).min().unwrap_or(left);
             left_min = Some(left_min.map_or(left, |it| it.min(left)));
+            budgets.push((quota, rest));
         }
-        reason_to_wait.map_or(Ok(()), Err)?;
+        if is_stranded {
+            return Err(ApiKeyDenial::LeaseStranded);
+        }
         if let Some((left, estimate)) = left_min.zip(estimate) {
             if estimate.cost(estimate.prompt_nanousd_max, estimate.output_max) > left {
                 let affordable =
@@ -343,6 +349,10 @@ impl ApiKeyRegistry {
             // A reservation of all that is left already keeps out every other call, and a crash would charge it.
             reservation.nanousd = estimate.cost(estimate.prompt_nanousd_max, output_max).min(left);
         }
+        admit(&budgets, reservation.nanousd, |quota, lease| {
+            let usage = self.spending.usage.entry((*quota).clone()).or_default();
+            usage.needed_lease = usage.needed_lease.max(lease);
+        })?;
         for quota in &reservation.quotas {
             self.spending.usage.entry(quota.clone()).or_default().reserved += reservation.nanousd;
         }

@@ -20,7 +20,7 @@ fn registry_with_key(limits: ApiKeyLimits) -> (ApiKeyRegistry, ClientIdentity) {
 }
 
 const SMALL_REQUEST: RequestTokenUpperBound<'_> =
-    RequestTokenUpperBound { model: None, input_max: 1, output_max: 1 };
+    RequestTokenUpperBound { model: None, input_max: 1, output_max: 1, is_overdue: false };
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(10_000))]
@@ -39,7 +39,7 @@ proptest! {
             let spent: u64 = stored.iter().filter(|it| (&it.account, it.day) == (&account_day.0, account_day.1)).map(|it| it.usage.total_tokens()).sum();
             let reserved: u64 = reservations.iter().filter(|it| (&it.account, it.day) == (&account_day.0, account_day.1)).map(TokenReservation::reserved_tokens).sum();
             prop_assert_eq!(registry.spent_and_reserved_tokens(&account_day.0, now_ms), (spent, reserved));
-            prop_assert!(spent < budget + 2 * 60);
+            prop_assert!(spent < budget + 60, "at most one prompt more");
             match step {
                 0 => (registry, reservations) = (ApiKeyRegistry::new(keys.to_vec(), &stored, now_ms), Vec::new()),
                 1 => now_ms += DAY_MS,
@@ -54,7 +54,7 @@ proptest! {
                 _ => {
                     let client = registry.authenticate(keys[key_index].name.as_bytes(), now_ms).unwrap();
                     let result = registry.reserve(client, RequestTokenUpperBound { input_max: amount, output_max: amount, ..SMALL_REQUEST }, now_ms);
-                    prop_assert_eq!(result.is_ok(), spent + reserved < budget);
+                    prop_assert_eq!(result.is_ok(), spent < budget && (reserved == 0 || spent + reserved + 2 * amount as u64 <= budget));
                     reservations.extend(result);
                 }
             }
@@ -154,4 +154,17 @@ fn a_clock_that_jumps_ahead_and_back_renews_no_budget() {
         registry.reserve(client, SMALL_REQUEST, NOON_MS).unwrap_err().code(),
         "BUDGET_SPENT"
     );
+}
+
+#[test]
+fn an_overdue_request_takes_what_is_free_if_that_is_half_of_the_budget() {
+    let (mut registry, client) =
+        registry_with_key(ApiKeyLimits { tokens_per_day: Some(1000), ..Default::default() });
+    let mut reserve = |output_max, is_overdue| {
+        let request = RequestTokenUpperBound { output_max, is_overdue, ..SMALL_REQUEST };
+        registry.reserve(client, request, NOON_MS).ok().map(|it| it.output_max)
+    };
+    let outputs =
+        [(99, false), (5000, false), (5000, true), (5000, true)].map(|it| reserve(it.0, it.1));
+    assert_eq!(outputs, [Some(99), None, Some(899), None]);
 }

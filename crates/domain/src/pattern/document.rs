@@ -3,6 +3,7 @@
 //! Chunks share the index and the tables with other patterns, but nothing else. They count only against their account's
 //! quota, are never evicted, and cannot be listed, rated or proposed to the federation.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bizra_proof::envelope::log::EnvelopesToErase;
@@ -10,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::embedding::EmbedderId;
 use crate::ledger::account_from_client_storage_id;
-use crate::pattern::{Pattern, PatternError, PatternTags};
+use crate::pattern::{
+    Pattern, PatternEmbedding, PatternError, PatternSubmitterName, PatternTags, StorePatternInput,
+};
 
 /// Maximum length of a document name, in characters.
 pub const NAME_CHARS_MAX: usize = 255;
@@ -82,28 +85,23 @@ pub fn is_in_folder(name: &str, folder: &str) -> bool {
 pub enum DocumentSelection {
     /// One document.
     One(DocumentId),
+    /// Several documents.
+    Many(BTreeSet<DocumentId>),
     /// The documents in a folder.
     Folder(DocumentId),
     /// All documents of the account with this id.
     Account(String),
-    /// The attachments of conversations.
-    Attachments {
-        /// Ledger account whose conversations they are; `None` for all.
-        account: Option<String>,
-        /// [Folders](DocumentId::attachment_folder) that are not selected.
-        kept: Vec<DocumentId>,
-    },
+    /// The attachments of the conversations of this ledger account, or of all.
+    Attachments(Option<String>),
 }
 
 impl DocumentSelection {
-    /// Selects the attachments of the conversations that `erasure` deletes, except the folders `kept`; `None` if it deletes only some answers.
-    pub fn attachments_of(erasure: &EnvelopesToErase, kept: Vec<DocumentId>) -> Option<Self> {
+    /// Selects the attachments of the conversations that `erasure` deletes; `None` if it deletes only some answers.
+    pub fn attachments_of(erasure: &EnvelopesToErase) -> Option<Self> {
         match erasure {
             EnvelopesToErase::Ids(_) => None,
-            EnvelopesToErase::Owner(account) => {
-                Some(Self::Attachments { account: Some(account.clone()), kept })
-            }
-            EnvelopesToErase::All => Some(Self::Attachments { account: None, kept }),
+            EnvelopesToErase::Owner(account) => Some(Self::Attachments(Some(account.clone()))),
+            EnvelopesToErase::All => Some(Self::Attachments(None)),
         }
     }
 
@@ -111,13 +109,13 @@ impl DocumentSelection {
     pub fn contains(&self, document: &DocumentId) -> bool {
         match self {
             Self::One(it) => document == it,
+            Self::Many(it) => it.contains(document),
             Self::Folder(it) => document.is_in(it),
             Self::Account(it) => document.account == *it,
-            Self::Attachments { account, kept } => {
+            Self::Attachments(account) => {
                 let owner = account_from_client_storage_id(&document.account);
                 document.attachment_name().is_some()
                     && account.as_ref().is_none_or(|it| it == owner)
-                    && !kept.iter().any(|it| document.is_in(it))
             }
         }
     }
@@ -135,10 +133,27 @@ pub struct FolderShare {
 }
 
 impl FolderShare {
+    /// Returns the key under which it is stored. No part can contain a line feed.
+    pub fn row_key(&self) -> String {
+        format!("{}\n{}\n{}", self.folder.account, self.folder.name, self.reader)
+    }
+
     /// Whether the account with this id gives or gets the share.
     pub fn involves(&self, account: &str) -> bool {
         self.folder.account == account || self.reader == account
     }
+}
+
+/// Returns the chunk of a document with this text, tags and embedding.
+///
+/// # Errors
+/// [`PatternError::ContentSize`].
+pub fn new_chunk(
+    text: &str,
+    tags: PatternTags,
+    embedding: PatternEmbedding,
+) -> Result<StorePatternInput, PatternError> {
+    StorePatternInput::new(text, tags, PatternSubmitterName::new("document")?, Some(embedding))
 }
 
 /// Returns the tags of a chunk that is on `page`.

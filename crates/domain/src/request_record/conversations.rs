@@ -88,6 +88,51 @@ pub struct ConversationSummary {
 }
 
 impl ConversationSummary {
+    /// Adds up the records of one conversation, oldest first. It has no limits. Returns `None` if there is no record.
+    pub fn from_records<'r>(records: impl Iterator<Item = &'r RequestRecord>) -> Option<Self> {
+        records.fold(None, |summary, record| {
+            let mut summary = summary.unwrap_or_else(|| Self {
+                id: record.conversation.clone().unwrap_or_default(),
+                account: record.account.clone(),
+                started_ms: record.started_ms,
+                ..Self::default()
+            });
+            (summary.client, summary.updated_ms) = (record.client.clone(), record.started_ms);
+            summary.add_cost(record);
+            if !record.attempts.is_empty() {
+                summary.add_turn(record);
+            }
+            Some(summary)
+        })
+    }
+
+    /// Returns the summary with the stop and limits of `change`.
+    #[must_use]
+    pub fn with_change(self, change: ConversationChange) -> Self {
+        Self {
+            is_stopped: change.is_stopped.unwrap_or(self.is_stopped),
+            tokens_max: change.tokens_max.unwrap_or(self.tokens_max),
+            usd_max: change.usd_max.unwrap_or(self.usd_max),
+            ..self
+        }
+    }
+
+    fn add_cost(&mut self, record: &RequestRecord) {
+        self.cost_nanousd = self.cost_nanousd.saturating_add(record.cost_nanousd.unwrap_or(0));
+        self.is_cost_incomplete |= record.is_cost_incomplete;
+    }
+
+    fn add_turn(&mut self, record: &RequestRecord) {
+        self.turns += 1;
+        let add = |total: u64, tokens: usize| total.saturating_add(tokens as u64);
+        self.prompt_tokens = add(self.prompt_tokens, record.prompt_tokens);
+        self.completion_tokens = add(self.completion_tokens, record.completion_tokens);
+        if let Some(cached) = record.cached_tokens {
+            self.cached_tokens = Some(add(self.cached_tokens.unwrap_or(0), cached));
+        }
+        self.model.clone_from(&record.model);
+    }
+
     fn is_limited(&self) -> bool {
         self.is_stopped || self.tokens_max.is_some() || self.usd_max.is_some()
     }
@@ -327,9 +372,7 @@ impl Conversations {
         if record.repetition.is_some() {
             (summary.repetition, summary.repetition_ms) = (record.repetition.clone(), Some(now_ms));
         }
-        summary.cost_nanousd =
-            summary.cost_nanousd.saturating_add(record.cost_nanousd.unwrap_or(0));
-        summary.is_cost_incomplete |= record.is_cost_incomplete;
+        summary.add_cost(record);
         if turn.reaction > Some(LoopPolicy::Report) || answer.is_some() {
             *refused_prompt = answer.is_none().then(|| turn.prompt.retry_key());
         }
@@ -344,14 +387,7 @@ impl Conversations {
             *moved_after = Some(summary.turns);
             left_models.clone_from(&turn.left_models);
         }
-        summary.turns += 1;
-        let add = |total: u64, tokens: usize| total.saturating_add(tokens as u64);
-        summary.prompt_tokens = add(summary.prompt_tokens, record.prompt_tokens);
-        summary.completion_tokens = add(summary.completion_tokens, record.completion_tokens);
-        if let Some(cached) = record.cached_tokens {
-            summary.cached_tokens = Some(add(summary.cached_tokens.unwrap_or(0), cached));
-        }
-        summary.model.clone_from(&record.model);
+        summary.add_turn(record);
 
         let backend = record.attempts.last().map_or("", |it| &it.backend);
         let ended = turn.prompt.to_turn(owner, answer.map(|it| (it.0, backend)));
@@ -443,14 +479,17 @@ impl Conversations {
         if summary.is_set_by_owner && caller.is_some() && change != only_stop {
             return Err(ChangeError::SetByOwner);
         }
-        summary.is_stopped = change.is_stopped.unwrap_or(summary.is_stopped);
-        summary.tokens_max = change.tokens_max.unwrap_or(summary.tokens_max);
-        summary.usd_max = change.usd_max.unwrap_or(summary.usd_max);
+        *summary = std::mem::take(summary).with_change(change);
         if caller.is_none() {
             summary.is_set_by_owner = summary.is_limited();
         }
         self.changed.insert(id);
         Ok(summary.clone())
+    }
+
+    /// Whether anything has to be stored.
+    pub fn has_changes(&self) -> bool {
+        !self.changed.is_empty() || !self.storing.is_empty()
     }
 
     /// Returns what has to be stored, by id; `None` is one to delete.

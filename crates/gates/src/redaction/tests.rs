@@ -44,7 +44,7 @@ fn pem(name: &str) -> String {
 fn secrets_are_redacted_in_any_context_and_restored() {
     let mut redactor = Redactor::new([1; 32]);
     redactor.personal = vec![HarmKind::Email];
-    redactor.rules = vec![SecretRuleSet::from_patterns(&[r"ACME-\d{4}".into()]).unwrap()];
+    redactor.rules = vec![SecretRuleSet::from_patterns(&[r"ACME-\d{4}".into()]).unwrap().into()];
     redactor.literals = vec!["Project Heron".into()];
     for (template, value) in [
         ("postgres://app:{}@db:5432/app", "devpass123"),

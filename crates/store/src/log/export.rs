@@ -159,7 +159,11 @@ fn conversation_id(row: &[u8]) -> Option<String> {
     struct PayloadWithConversationLink {
         conversation: Option<ConversationChainLink>,
     }
-    let envelope: EnvelopeWithConversationLink =
-        serde_json::from_slice(&decode_envelope_row_json(row).ok()??).ok()?;
+    let json = String::from_utf8(decode_envelope_row_json(row).ok()??).ok()?;
+    // Searching costs far less than parsing.
+    if !json.contains("\"conversation\"") {
+        return None;
+    }
+    let envelope: EnvelopeWithConversationLink = serde_json::from_str(&json).ok()?;
     Some(envelope.payload.conversation?.id)
 }

@@ -3,16 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bizra_cluster::Database;
+use bizra_cluster::items::ItemKind;
 use bizra_documents::chunking::{Chunk, Splitter, page_marker};
 use bizra_domain::inference::estimate::estimate_text_tokens;
-use bizra_domain::ledger::{ANONYMOUS_CLIENT_ID, OWNER_ACCOUNT};
+use bizra_domain::ledger::{
+    ANONYMOUS_CLIENT_ID, AccountLookup, OWNER_ACCOUNT, account_from_client_storage_id,
+};
 use bizra_domain::pattern::document::{
     DocumentId, DocumentSelection, DocumentSummary, TEXT_BYTES_MAX, chunk_tags, is_in_folder,
-    no_embedder,
+    new_chunk, no_embedder,
 };
 use bizra_domain::pattern::{
-    Pattern, PatternEmbedding, PatternError, PatternSubmitterName, StorePatternInput,
-    normalize_unicode_and_line_ends,
+    Pattern, PatternEmbedding, PatternError, StorePatternInput, normalize_unicode_and_line_ends,
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -45,6 +48,8 @@ pub struct DocumentIndexingDependencies {
     pub edge: Option<Addr<BackendMsg>>,
     /// Registry of API keys, used to find and delete the documents of removed accounts.
     pub accounts: ClientAccounts,
+    /// The replicas' database. It then has the documents, and the store has copies of those that are in use.
+    pub database: Option<Database>,
     /// Maximum number of document chunks that one account may store.
     pub account_chunks_max: usize,
 }
@@ -67,6 +72,7 @@ impl PatternService {
             Arc::clone(upload_locks.entry(document.account.clone()).or_default())
         };
         let upload_guard = lock.lock_owned().await;
+        self.refresh_copies(&document.account).await?;
         let encoders = self.installed_encoders().await?;
         let embedder = self.choose_embedder(&encoders);
         let splitter = choose_splitter(embedder, &text).await?;
@@ -84,39 +90,55 @@ impl PatternService {
         };
         let (chunks, _upload_guard) = self.run_blocking_limited(split).await?;
         let chunks = self.embed_chunks(embedder, &document.name, chunks, progress).await?;
+        match self.database() {
+            Some(database) => self.upload_document(database, document, chunks).await,
+            None => {
+                self.store_document(document, chunks, chunks_max, (self.deps.now_ms)(), None).await
+            }
+        }
+    }
+
+    /// Writes a document to this node's store; see [`PatternWriteJob::ReplaceDocument`].
+    pub(super) async fn store_document(
+        self: &Arc<Self>,
+        document: Arc<DocumentId>,
+        chunks: Vec<StorePatternInput>,
+        chunks_max: usize,
+        added_at_ms: i64,
+        original: Option<Arc<Pattern>>,
+    ) -> Result<DocumentSummary, PatternMemoryError> {
         let (reply, result) = Reply::channel();
-        let job = PatternWriteJob::ReplaceDocument {
+        self.submit(PatternWriteJob::ReplaceDocument {
             document,
             chunks,
             chunks_max,
-            original: None,
+            original,
+            added_at_ms,
             reply,
-        };
-        self.submit(job).await;
+        })
+        .await;
         result.await.map_err(unavailable_error)?
     }
 
     /// Lists an account's documents, and the installed embedding and rerank models.
     pub(crate) async fn list_documents(
-        &self,
+        self: &Arc<Self>,
         account: String,
     ) -> Result<DocumentListing, PatternMemoryError> {
+        self.refresh_copies(&account).await?;
         let (snapshot, encoders) = (self.snapshot.load_full(), self.installed_encoders().await?);
         let (embedder, id) = (self.choose_embedder(&encoders), account.clone());
-        let shares = self.shares.load_full();
-        let list = move || {
-            let mut by_account = BTreeMap::from([(&id, snapshot.documents(&id))]);
-            let shares = shares.iter().filter(|it| it.involves(&id)).map(|share| {
-                let owner = &share.folder.account;
-                let all =
-                    by_account.entry(owner).or_insert_with(|| snapshot.documents(owner)).iter();
-                let shared = all.filter(|it| is_in_folder(&it.name, &share.folder.name));
-                (share.clone(), shared.take(SHARED_NAMES_MAX).map(|it| it.name.clone()).collect())
-            });
-            let shares = shares.collect();
-            Ok((by_account.remove(&id).unwrap_or_default(), shares))
-        };
-        let (documents, shares) = self.run_blocking_limited(list).await?;
+        let documents = self.run_blocking_limited(move || Ok(snapshot.documents(&id))).await?;
+        let mut shares = Vec::new();
+        for same_owner in
+            self.shares_of(&account).await?.chunk_by(|a, b| a.folder.account == b.folder.account)
+        {
+            let names = self.document_names(same_owner[0].folder.account.clone()).await?;
+            shares.extend(same_owner.iter().map(|share| {
+                let shared = names.iter().filter(|it| is_in_folder(it, &share.folder.name));
+                (share.clone(), shared.take(SHARED_NAMES_MAX).cloned().collect())
+            }));
+        }
         Ok(DocumentListing {
             reindexing: embedder.and_then(|it| self.reindexing_progress(it, &account, &documents)),
             shares,
@@ -127,11 +149,30 @@ impl PatternService {
         })
     }
 
+    /// Lists the names of an account's documents in order. A replica does not copy them for that.
+    async fn document_names(&self, account: String) -> Result<Vec<String>, PatternMemoryError> {
+        if let Some(database) = self.database() {
+            return Ok(database
+                .list_items(ItemKind::Documents, &account, 0)
+                .await?
+                .items
+                .into_iter()
+                .map(|it| it.key)
+                .collect());
+        }
+        let snapshot = self.snapshot.load_full();
+        self.run_blocking_limited(move || {
+            Ok(snapshot.documents(&account).into_iter().map(|it| it.name).collect())
+        })
+        .await
+    }
+
     /// Returns the chunks of a document in order, separated by blank lines and page markers; `None` if there is no such document.
     pub(crate) async fn read_document(
-        &self,
+        self: &Arc<Self>,
         document: DocumentId,
     ) -> Result<Option<String>, PatternMemoryError> {
+        self.refresh_copies(&document.account).await?;
         let chunks = self.read_chunks(document).await?;
         let pages = chunks.chunk_by(|a, b| a.1.page == b.1.page).map(|chunks| {
             let marker = chunks[0].1.page.map(|it| page_marker(it) + "\n").unwrap_or_default();
@@ -165,19 +206,30 @@ impl PatternService {
         self: &Arc<Self>,
         selection: DocumentSelection,
     ) -> Result<usize, PatternMemoryError> {
+        if let Some(database) = self.database() {
+            return self.delete_shared_documents(database, selection).await;
+        }
         match &selection {
             DocumentSelection::Account(account) => {
-                self.end_shares(|it| it.involves(account)).await?
+                self.end_shares(account, |it| it.involves(account)).await?
             }
             // Or a later document of that name would be shared.
             DocumentSelection::One(document)
                 if !self.snapshot.load().document_chunks(std::slice::from_ref(document))[0]
                     .is_empty() =>
             {
-                self.end_shares(|it| it.folder == *document).await?
+                self.end_shares(&document.account, |it| it.folder == *document).await?
             }
             _ => {}
         }
+        self.delete_stored_documents(selection).await
+    }
+
+    /// Deletes documents from this node's store, and returns the number of their chunks.
+    pub(super) async fn delete_stored_documents(
+        self: &Arc<Self>,
+        selection: DocumentSelection,
+    ) -> Result<usize, PatternMemoryError> {
         let (reply, result) = Reply::channel();
         self.submit(PatternWriteJob::ForgetDocuments { selection: selection.clone(), reply }).await;
         let chunks = result.await.map_err(unavailable_error)??;
@@ -187,10 +239,14 @@ impl PatternService {
         Ok(chunks)
     }
 
-    /// Deletes the attachments whose conversation has expired, or was deleted while they were uploaded.
+    /// Deletes the attachments whose conversation has expired, or was deleted while they were uploaded. The replicas' database
+    /// does that itself, so a replica deletes its copies of whatever is gone there.
     pub(crate) async fn delete_orphaned_attachments(
         self: &Arc<Self>,
     ) -> Result<(), PatternMemoryError> {
+        if let Some(database) = self.database() {
+            return self.prune_copies(database).await;
+        }
         let (snapshot, store) = (self.snapshot.load_full(), Arc::clone(&self.deps.store));
         let added_before_ms = (self.deps.now_ms)() - ORPHAN_GRACE_MS;
         let find = move || {
@@ -219,17 +275,24 @@ impl PatternService {
         Ok(())
     }
 
-    /// Deletes the documents and shares of removed accounts. Runs periodically, so that none are left behind on a replica, or by an
-    /// upload that finishes after the removal.
+    /// Deletes the documents and shares of removed accounts. Runs periodically, so that none are left behind by an upload that
+    /// finishes after the removal.
     pub(crate) async fn delete_documents_of_removed_accounts(self: &Arc<Self>) {
+        if self.database().is_some() {
+            return;
+        }
         let mut accounts = BTreeSet::from_iter(self.snapshot.load().account_chunks.keys().cloned());
         for share in self.shares.load().iter() {
             accounts.extend([share.folder.account.clone(), share.reader.clone()]);
         }
-        accounts.retain(|it| {
-            self.deps.documents.accounts.lock_key_registry().is_id_of_removed_account(it)
-        });
         for account in accounts {
+            let registry = &self.deps.documents.accounts;
+            let name = account_from_client_storage_id(&account).trim_start_matches("key:");
+            if registry.load_from_store(&AccountLookup::Name(name.to_owned())).await.is_err()
+                || !registry.lock_key_registry().is_id_of_removed_account(&account)
+            {
+                continue;
+            }
             match self.delete_documents(DocumentSelection::Account(account.clone())).await {
                 Ok(chunks) => info!(account, chunks, "deleted the documents of a removed account"),
                 Err(error) => {
@@ -262,6 +325,7 @@ impl PatternService {
     ) -> Result<(), PatternMemoryError> {
         let original = DocumentId { account: ANONYMOUS_CLIENT_ID.to_owned(), name: name.clone() };
         let Some(text) = self.read_document(original.clone()).await? else { return Ok(()) };
+        self.refresh_copies(OWNER_ACCOUNT).await?;
         let snapshot = self.snapshot.load_full();
         let mut names = (1..).map(|number| match number {
             1 => name.clone(),
@@ -291,15 +355,8 @@ impl PatternService {
         chunks: Vec<Chunk>,
         progress: &watch::Sender<DocumentProgress>,
     ) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
-        let source = PatternSubmitterName::new("document")?;
-        let to_input = |chunk: &Chunk, embedding| {
-            StorePatternInput::new(
-                &chunk.text,
-                chunk_tags(chunk.page),
-                source.clone(),
-                Some(embedding),
-            )
-        };
+        let to_input =
+            |chunk: &Chunk, embedding| new_chunk(&chunk.text, chunk_tags(chunk.page), embedding);
         let Some(embedder) = embedder else {
             let none = PatternEmbedding::new(no_embedder(), &[1.0])?;
             return chunks.iter().map(|it| Ok(to_input(it, none.clone())?)).collect();

@@ -12,10 +12,8 @@ use bizra_domain::pattern::{PatternEmbedding, PatternError};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::{PatternService, lock_ignoring_poison, unavailable_error};
+use super::{PatternService, lock_ignoring_poison};
 use crate::actors::pattern_memory::encoders::InstalledEncoder;
-use crate::actors::pattern_memory::job::PatternWriteJob;
-use crate::messages::addr::Reply;
 use crate::messages::pattern_memory::{DocumentProgress, PatternMemoryError};
 
 /// Interval at which the installed models are compared with those of the documents.
@@ -117,19 +115,11 @@ impl PatternService {
         let (progress, receiver) = watch::channel(DocumentProgress::default());
         lock_ignoring_poison(&self.reindexing).current = Some((Arc::clone(&document), receiver));
         let chunks = self.embed_chunks(Some(model), &document.name, chunks, &progress).await?;
-        let (reply, result) = Reply::channel();
         // A model with a smaller context window splits chunks, and a document that was accepted must stay searchable.
-        let chunks_max = usize::MAX;
-        let original = Some(original);
-        self.submit(PatternWriteJob::ReplaceDocument {
-            document,
-            chunks,
-            chunks_max,
-            original,
-            reply,
-        })
-        .await;
-        match result.await.map_err(unavailable_error)? {
+        match self
+            .store_document(document, chunks, usize::MAX, original.learned_at_ms, Some(original))
+            .await
+        {
             Ok(_) | Err(PatternMemoryError::Pattern(PatternError::NotFound(_))) => Ok(()),
             Err(error) => Err(error),
         }

@@ -99,7 +99,7 @@ impl PatternService {
         text: &str,
         limit: usize,
     ) -> Result<PassageSearchResult, PatternMemoryError> {
-        let readable = self.readable_by(account);
+        let readable = self.readable_by(account).await?;
         let documents = self.documents_named_in(&outer_parts(text).join("\n"), &readable).await?;
         self.search(RecallFilter { documents, ..readable }, text, limit).await
     }
@@ -113,7 +113,7 @@ impl PatternService {
     ) -> Result<RetrievedPromptContext, PatternMemoryError> {
         let own = |name: &String| DocumentId { account: account.id.clone(), name: name.clone() };
         let mut documents = Vec::from_iter(query.documents.iter().map(own));
-        let readable = self.readable_by(account);
+        let readable = self.readable_by(account).await?;
         let (mut context, mut needs_search) =
             lock_ignoring_poison(&self.retrieval_history).previously_retrieved_context(query);
         // A share may have ended since. And the record may be of another conversation that has the same user messages.

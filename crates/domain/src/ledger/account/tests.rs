@@ -10,7 +10,7 @@ use crate::ledger::{
 const NOW_MS: i64 = 20_000 * DAY_MS;
 const OWNER: ClientIdentity = ClientIdentity::V4(1);
 const REQUEST: RequestTokenUpperBound<'_> =
-    RequestTokenUpperBound { model: None, input_max: 1, output_max: 1 };
+    RequestTokenUpperBound { model: None, input_max: 1, output_max: 1, is_overdue: false };
 
 fn create(limits: Value) -> KeyChange {
     KeyChange::Create(serde_json::from_value(limits).unwrap())
@@ -255,7 +255,7 @@ proptest! {
         let latest = replicas_at.iter().chain([&database_at]).map(|it| it.index(history.len())).max().unwrap();
         for at in replicas_at.iter().map(|it| it.index(history.len())) {
             let revoked = Vec::from_iter(history[..=at].windows(2).flat_map(|it| it[0].revoked_digests(Some(&it[1]))));
-            database = database.repaired(Some(&history[at]), |it| revoked.contains(it)).unwrap_or(database);
+            database = database.repaired(Some(&history[at]), |it| revoked.contains(it), false).unwrap_or(database);
         }
         let mut expected = history[latest].clone();
         for key in &mut expected.keys {
@@ -276,15 +276,36 @@ fn changes_on_both_sides_of_a_failover_revive_no_key_and_no_limit() {
             ApiKeyLimits { tokens_per_day: Some(tokens), ..Default::default() },
         )
     };
-    let repaired = with_budget(7, 900).repaired(None, |_| true).unwrap();
+    let repaired = with_budget(7, 900).repaired(None, |_| true, false).unwrap();
     assert_eq!((repaired.version, repaired.keys.len()), (8, 0));
-    let repaired = with_budget(7, 900).repaired(Some(&with_budget(7, 5)), |_| false).unwrap();
+    let repaired =
+        with_budget(7, 900).repaired(Some(&with_budget(7, 5)), |_| false, false).unwrap();
     assert_eq!((repaired.version, repaired.keys[0].is_suspended), (8, true));
     let mut with_new_key = with_budget(8, 900);
     with_new_key.keys.push(ApiKey::new("spare", domain_separated_digest(b"spare")));
-    let repaired = with_new_key.repaired(Some(&with_budget(7, 900)), |it| *it == digest).unwrap();
+    let repaired =
+        with_new_key.repaired(Some(&with_budget(7, 900)), |it| *it == digest, false).unwrap();
     assert_eq!((repaired.keys.len(), repaired.keys[0].is_suspended), (1, true));
     let unreadable = with_budget(Account::READ_ONLY_VERSION, 0);
-    assert_eq!(with_budget(7, 900).repaired(Some(&unreadable), |_| false), None);
-    assert_eq!(unreadable.repaired(None, |_| true), None);
+    assert_eq!(with_budget(7, 900).repaired(Some(&unreadable), |_| false, false), None);
+    assert_eq!(unreadable.repaired(None, |_| true, false), None);
+}
+
+#[test]
+fn a_limit_that_was_narrowed_before_a_failover_is_not_lost_to_more_changes_after_it() {
+    let change = |before: &Account, limit: Value| {
+        let change = KeyChange::MergeLimits(limit.as_object().unwrap().clone());
+        let digest = domain_separated_digest(limit.to_string().as_bytes());
+        Account::changed(Some(before), &KeyName::parse("ann").unwrap(), &change, digest, NOW_MS)
+            .unwrap()
+    };
+    let common = Account::new("ann", domain_separated_digest(b"secret"), ApiKeyLimits::default());
+    let narrowed = change(&common, json!({ "tokens_per_day": 5 }));
+    let changed_twice =
+        |it| change(&change(it, json!({ "priority": 2 })), json!({ "priority": 3 }));
+    assert!(
+        changed_twice(&common).repaired(Some(&narrowed), |_| false, false).unwrap().keys[0]
+            .is_suspended
+    );
+    assert_eq!(changed_twice(&narrowed).repaired(Some(&narrowed), |_| false, false), None);
 }

@@ -12,6 +12,7 @@ const ESTIMATE: CostEstimate = CostEstimate {
     prompt_nanousd_max: 200,
     token_nanousd: 1,
     output_max: 800,
+    is_overdue: false,
 };
 
 fn registry(scope: &str, limits: SpendingLimits, entries: &[LedgerEntry]) -> ApiKeyRegistry {
@@ -39,7 +40,7 @@ fn reserve(
 
 proptest! {
     #[test]
-    fn a_budget_is_overrun_by_less_than_one_reservation(
+    fn reservations_and_charges_stay_within_a_budget(
         scope in prop::sample::select(vec!["node", "provider:a", "key:ann", "key:ann/default"]),
         limit in 0..20_000_u64,
         steps in prop::collection::vec((any::<bool>(), 0..=100_u64), 0..200),
@@ -56,7 +57,7 @@ proptest! {
                 spent += cost;
             }
             let reserved: u64 = running.iter().map(|it| it.nanousd).sum();
-            prop_assert!(spent + reserved < limit + 1000);
+            prop_assert!(spent + reserved <= limit);
         }
         prop_assert_eq!(registry.budget_statuses(NOW_MS)[0].spent_nanousd, spent);
         prop_assert_eq!(alerts, usize::from(spent > 0 && spent * 100 >= limit * 80));
@@ -99,4 +100,14 @@ fn small_amounts_keep_two_digits() {
     let shown =
         [0, 1, 1_234_000, 50_000_000, 120_000_000, 12_345_000_000].map(|it| Usd(it).to_string());
     assert_eq!(shown, ["$0.00", "$0.000000001", "$0.0012", "$0.050", "$0.12", "$12.35"]);
+}
+
+#[test]
+fn one_call_leaves_half_of_a_budget_that_accounts_share() {
+    let mut registry =
+        registry("node", SpendingLimits { usd_per_day: Some(Usd(900)), usd_per_month: None }, &[]);
+    assert_eq!(
+        [0; 2].map(|_| reserve(&mut registry, NOW_MS).unwrap().output_limit),
+        [Some(350); 2]
+    );
 }
