@@ -122,7 +122,7 @@ def test_every_field_of_a_prompt_counts_and_zero_usage_is_not_free(node, provide
 
 def test_the_limit_of_a_budget_is_lowered_for_a_provider_and_never_lifted(node, provider):
     cloud = provider(["m"])
-    node.start("[inference.prices]\nm = { input = 0, output = 10 }\n" + cloud.toml("cloud", "usd_per_day = 0.3"))
+    node.start("[inference.prices]\nm = { input = 0, output = 10 }\n" + cloud.toml("cloud", "usd_per_day = 0.6"))
     cloud.before_answer = lambda body: body.get("max_tokens") and (400, {"message": "max_tokens must exceed the reasoning budget"})
     assert node.chat("m")[0] == 400 and all("max_tokens" in it for it in cloud.requests)
     cloud.before_answer = lambda body: body["max_tokens"] > 16384 and (400, {"message": "max_tokens is too large; at most 16384"})
