@@ -185,6 +185,7 @@ async fn conversations_outlast_each_other_an_unload_a_crash_and_a_restart() {
                 }
                 _ => {}
             }
+            let mut restoring_ms = 0.0;
             for (user, prompt) in &mut conversations {
                 *prompt += &digits(prompt.len() as u64, 20);
                 let computed = home.complete(*user, prompt).await.computed;
@@ -192,11 +193,10 @@ async fn conversations_outlast_each_other_an_unload_a_crash_and_a_restart() {
                 let new = if event == "crash" { 40 } else { 20 };
                 assert!(computed <= new + slack(engine), "{engine:?} after {event}: {computed}");
                 let times = home.user(*user).get("/requests").await.1["ended"][0]["times"].take();
-                assert!(
-                    times["restoring_ms"].as_f64() > Some(0.0),
-                    "{engine:?} after {event}: {times}"
-                );
+                restoring_ms += times["restoring_ms"].as_f64().unwrap();
             }
+            // A restore that is over before its request's task runs again counts as time in the queue.
+            assert!(restoring_ms > 0.0, "{engine:?} after {event}");
         }
         home.stop().await;
     }
